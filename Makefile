@@ -14,21 +14,24 @@ GYRE := $(abspath $(TARGET)/release/gyre)
 STATIC := $(abspath $(TARGET)/static/gyre)
 # The pure crates: those that can be built and tested without RocksDB.
 PURE := -p gyre-protocol -p gyre-storage -p gyre-collections -p gyre-cluster
-# The value of NODES that the user has set, if any, saved before the default below applies. If it is empty,
-# `make simulate` derives the number of nodes from each random seed.
+# The value that the user has given NODES, if any. It is saved here, before NODES gets its default below. If
+# the user has not set NODES, each simulated cluster derives its number of nodes from its random seed.
 SIMULATED_NODES := $(NODES)
 NODES ?= 3
 PORT ?= 6379
+# The number of random seeds, and thus of simulated clusters, that `make simulate` runs.
 SEEDS ?= 1000
 FUZZ_SECONDS ?= 3600
-# `make compat` tests each Redis client library through this many of the three nodes.
+# The number of entry nodes (1 to 3): `make compat` tests each Redis client library this many times, and
+# connects it to a different node of the three-node cluster each time.
 ENTRIES ?= 1
-# The last release, from which `make upgrade` tests an upgrade. That release must have the same data and
-# network formats as this build. Version 1.0.0 does not, so `make upgrade` works only once 2.0.0 is released.
+# The latest release. `make upgrade` tests an upgrade from that release to this build, so the two must have
+# the same data and network formats. The formats have changed since version 1.0.0, so `make upgrade` will not
+# work until 2.0.0 has been released.
 RELEASED ?= 1.0.0
 
 # RocksDB is compiled separately from the workspace (see scripts/rocksdb/Cargo.toml). This command prefix
-# builds it if necessary, and tells Cargo to link the resulting library.
+# builds RocksDB if necessary, and tells Cargo to link the resulting library.
 WITH_ROCKSDB = ROCKSDB_LIB_DIR="$$(scripts/rocksdb.sh)"; export ROCKSDB_LIB_DIR ROCKSDB_STATIC=1;
 # Tests that start real server processes use the release binary, as users do.
 BLACKBOX = $(WITH_ROCKSDB) GYRE_BINARY="$(GYRE)" cargo test --workspace
@@ -49,7 +52,7 @@ run: build ## start a local three-node cluster (NODES=3 PORT=6379); Ctrl-C stops
 
 test: check blackbox compat ## run all the tests that CI runs
 
-quick: deps lint-pure ## check formatting, lint and test the crates that need no RocksDB, and simulate 100 clusters (about 90 seconds)
+quick: deps lint-pure ## check formatting, run the lints and tests that do not need RocksDB, and simulate 100 clusters (about 90 seconds)
 	cargo test -q $(PURE)
 	cargo run -q -p gyre-simulation --bin simulate -- --seeds 100
 
@@ -78,18 +81,18 @@ unit:
 	$(WITH_ROCKSDB) cargo test --workspace
 	$(WITH_ROCKSDB) cargo test --workspace --bench parse
 
-simulate: ## simulate a whole cluster in virtual time, once per random seed (SEEDS=1000 FROM=0 NODES=5 HOURS=4; see docs/simulation.md)
+simulate: ## simulate a whole cluster in virtual time, once for each of SEEDS random seeds, starting at FROM (for example SEEDS=1000 FROM=0 NODES=5 HOURS=4; see docs/simulation.md)
 	cargo run --profile simulation -p gyre-simulation --bin simulate -- --seeds $(SEEDS) $(if $(FROM),--from $(FROM)) \
 		$(if $(SIMULATED_NODES),--nodes $(SIMULATED_NODES)) $(if $(HOURS),--hours $(HOURS))
 
-fuzz: deps ## fuzz each parser and decoder, and the commands of a cluster, for an hour each (FUZZ_SECONDS=3600 ONLY="request commands")
+fuzz: deps ## fuzz each parser and decoder, and a running cluster with random commands, for an hour each (FUZZ_SECONDS=3600); ONLY selects fuzz targets, as in ONLY="request commands"
 	$(if $(filter-out commands,$(or $(ONLY),all)),fuzz/run.sh $(FUZZ_SECONDS) $(filter-out commands,$(ONLY)))
 ifneq ($(filter commands,$(or $(ONLY),commands)),)
 	$(WITH_ROCKSDB) cargo build
 	python3 compat/fuzz_commands.py --binary $(TARGET)/debug/gyre --seed new --seconds $(FUZZ_SECONDS)
 endif
 
-blackbox: build ## test real server processes with outages, crashes and malicious input; smoke-test the demo, the operations guide and the benchmarks
+blackbox: build ## expose real server processes to outages, crashes and malicious input; smoke-test the demo, the operations guide and the benchmarks
 	$(BLACKBOX) --test blackbox
 	$(BLACKBOX) --test faults -- --test-threads 1
 	python3 compat/tour.py --binary $(GYRE)
@@ -135,7 +138,7 @@ jobs-long: build ## like `make jobs`, with 10,000 jobs per framework: first with
 commands: build ## generate docs/compatibility.md, which lists the Redis commands that Gyre supports
 	python3 compat/commands.py --binary $(GYRE)
 
-bench: build ## compare the performance of Gyre with redis-server and Valkey; produces tables, JSON and a chart
+bench: build ## compare Gyre's performance with that of redis-server and Valkey, and produce tables, JSON and a chart
 	python3 benches/side_by_side.py --binary $(GYRE)
 	python3 benches/frameworks.py --binary $(GYRE)
 	python3 benches/tails.py --binary $(GYRE)

@@ -1,13 +1,13 @@
 #!/usr/bin/env python3
 """Measures the cost of a request on clusters of 1, 3, 6 and 12 local nodes, and compares it with the model in docs/capacity.md.
 
-Clients send requests to all nodes at fixed rates, without routing by key. The columns "segments" (TCP
+Clients send requests to all nodes at fixed rates, without routing by key. The output columns "segments" (TCP
 segments) and "bytes" are averages per request. They count all traffic on the loopback interface, including
-that of the clients, so the machine must be otherwise idle.
+the clients' traffic, so the machine must be otherwise idle.
 
-The model predicts the CPU time of a request from two parameters: a fixed cost on the coordinator ("own"), and
-a cost for each request to a peer ("each"). The parameters are fitted to the measurements of 1 and 3 nodes, so
-the measurements of 6 and 12 nodes test the prediction.
+The model predicts the CPU time of a request from two parameters: a fixed cost on the coordinator, and a cost
+for each request to a peer. docs/capacity.md calls them `own` and `each`. The parameters are fitted to the
+measurements on 1 and 3 nodes, so the measurements on 6 and 12 nodes test the prediction.
 """
 
 import argparse
@@ -42,7 +42,8 @@ def main():
         peer_request_us, fixed_us = statistics.linear_regression(*zip(*points))
         row = {"test": test.upper(), "requests/s": rate, "nodes": nodes, "peer requests": peer_requests(test, nodes)}
         predicted_us = fixed_us + peer_request_us * peer_requests(test, nodes)
-        rows.append(row | stats | {"own µs": fixed_us, "each µs": peer_request_us, "model µs": predicted_us})
+        parameters = {"fixed µs (`own`)": fixed_us, "µs per peer request (`each`)": peer_request_us}
+        rows.append(row | stats | parameters | {"predicted CPU µs": predicted_us})
     print(report.markdown(rows))
 
 
@@ -50,13 +51,16 @@ def peer_requests(test, nodes):
     """Returns the average number of node-to-node requests that one client request causes at QUORUM."""
     if nodes == 1:
         return 0.0
-    # With three replicas, the node that receives the request is a replica of the key with probability 3 /
-    # nodes, and its primary with probability 1 / nodes. In that case, one of the requests is local.
+    # A SET goes to all three replicas, and a GET to two of them. With probability `3 / nodes` the coordinator
+    # is itself a replica, which saves one request. An INCR is forwarded to the key's primary, which sends a
+    # request to each of the other two replicas. With probability `1 / nodes` the coordinator is itself the
+    # primary, so the INCR need not be forwarded.
     return {"set": 3 - 3 / nodes, "get": 2 - 3 / nodes, "incr": 3 - 1 / nodes}[test]
 
 
 def measure_cluster(nodes, options):
     """Starts a cluster of `nodes` nodes, and yields `((test, rate), median stats)` for each test and rate."""
+    # Use the three-node configuration `Three`, but with a different number of nodes and a memory limit.
     system = type("Cluster", (Three,), {"nodes": nodes, "flags": (*Three.flags, "--memory", "512mb")})(options.binary)
 
     def run(test, rate):

@@ -1,8 +1,10 @@
 #!/usr/bin/env python3
 """Measures client latency and disk usage while the expiry sweeper removes a million keys that expire at the same time.
 
-Starts a cluster and loads keys that all have the same expiry time. redis-benchmark then reads and writes other keys in consecutive
-intervals, before and after that time. Prints the throughput, p50, p99 and sweeper progress of each interval.
+Starts a cluster and loads keys that all have the same expiry time. Then runs redis-benchmark repeatedly,
+before and after that time, to read and write a separate set of keys that never expire. For each measurement
+interval (a run of GETs followed by a run of SETs), prints the throughput, the p50 and p99 latencies, and the
+number of keys that the sweepers have removed so far.
 """
 
 import argparse
@@ -21,7 +23,7 @@ sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 from side.measure import cpu_seconds  # noqa: E402
 
 BATCH_KEYS = 10_000
-START_SECONDS_MAX = 30.0
+START_TIMEOUT_SECONDS = 30.0
 
 
 def main():
@@ -56,7 +58,9 @@ def measure_expiry(options, directory, dev_pid):
           f"{disk_bytes(directory) / 1e6:.0f} MB on disk", flush=True)
     if time.time() > expires_at:
         sys.exit("loading took longer than --lead, so the keys have already expired; increase --lead")
-    print("| s | swept, all nodes | GET/s | p50 ms | p99 ms | SET/s | p50 ms | p99 ms | servers' CPU s |\n" + "|---" * 9 + "|")
+    print("| seconds since expiry | keys swept, sum over all nodes | GET/s | p50 ms | p99 ms "
+          "| SET/s | p50 ms | p99 ms | CPU seconds of all nodes |\n" + "|---" * 9 + "|")
+    # Every replica of a key removes its own copy, so each key is counted once per replica.
     total, deadline = options.keys * min(3, options.nodes), expires_at + options.seconds
     time.sleep(max(0.0, expires_at - time.time() - options.before))
     while time.time() < deadline:
@@ -113,7 +117,7 @@ def swept_count(port):
 
 def wait_for_cluster(ports, nodes):
     """Waits until every node has joined the cluster."""
-    deadline = time.monotonic() + START_SECONDS_MAX
+    deadline = time.monotonic() + START_TIMEOUT_SECONDS
     expected = f"cluster_known_nodes:{nodes}"
     while not all(expected in redis_cli(port, "CLUSTER", "INFO") for port in ports):
         if time.monotonic() > deadline:
@@ -150,12 +154,16 @@ def parse_arguments():
     parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--port", type=int, default=7600)
     parser.add_argument("--keys", type=int, default=1_000_000, help="number of keys that expire at the same time")
-    parser.add_argument("--hot-keys", type=int, default=100_000, help="number of keys that clients read and write")
+    parser.add_argument("--hot-keys", type=int, default=100_000,
+                        help="number of non-expiring keys that clients read and write")
     parser.add_argument("--value-bytes", type=int, default=64)
-    parser.add_argument("--requests", type=int, default=100_000, help="requests per measurement interval")
+    parser.add_argument("--requests", type=int, default=100_000,
+                        help="number of GETs, and of SETs, per measurement interval")
     parser.add_argument("--lead", type=float, default=45, help="seconds from the start of loading until the keys expire")
-    parser.add_argument("--before", type=float, default=12, help="seconds to measure before the keys expire")
-    parser.add_argument("--seconds", type=float, default=60, help="maximum seconds to measure after the keys expire")
+    parser.add_argument("--before", type=float, default=12,
+                        help="start measuring this many seconds before the keys expire")
+    parser.add_argument("--seconds", type=float, default=60,
+                        help="stop measuring at most this many seconds after the keys expire")
     return parser.parse_args()
 
 

@@ -3,7 +3,7 @@
 
 Each round runs every case (workload) on each system in turn, so that other load on the machine affects all
 systems equally. Each measurement starts when the servers are idle. For each case and system, prints the
-median throughput, its ratio to Redis (higher is better), and the CPU time of all server processes.
+median throughput, its ratio to Redis's (higher is better), and the CPU time of all server processes.
 """
 
 import argparse
@@ -19,7 +19,7 @@ from side import client, measure  # noqa: E402
 from side.systems import BINARY, SYSTEMS  # noqa: E402
 
 # redis-server, Gyre with one node, and Gyre with three nodes.
-SYSTEMS_MEASURED = ("redis", "one", "three")
+MEASURED_SYSTEMS = ("redis", "one", "three")
 KEYS = 100_000
 SETS_PER_TRANSACTION = 10
 
@@ -83,7 +83,7 @@ return #data
 """
 
 
-def multi(system, requests):
+def transaction(system, requests):
     """Benchmarks a transaction of ten SETs. Returns operations per second, like every function in `CASES`."""
     def make_request():
         sets = (client.request("set", f"key:{random.randrange(KEYS)}", "value") for _ in range(SETS_PER_TRANSACTION))
@@ -105,7 +105,7 @@ def script(text, *args):
 def publish(subscriber_count):
     """Returns a benchmark function that publishes to `subscriber_count` subscribers.
 
-    That function waits until the subscribers have received every message.
+    The benchmark function returns only after the subscribers have received every message.
     """
     def run(system, requests):
         requests //= 10 if subscriber_count > 1 else 1
@@ -131,13 +131,13 @@ def queue(system, requests):
 
 RANDOM_KEYS = [f"{name}:__rand_int__" for name in "abcde"]
 CASES = {
-    "MULTI of 10 SET": multi,
+    "transaction of 10 SETs": transaction,
     "script, one key": script(ONE_KEY_SCRIPT, 1, RANDOM_KEYS[0]),
     "script, five keys": script(FIVE_KEYS_SCRIPT, 5, *RANDOM_KEYS),
     "job queue scripts": queue,
-    "LPUSH to BRPOP": blocking_pop,
-    "PUBLISH to 1": publish(1),
-    "PUBLISH to 100": publish(100),
+    "BRPOP woken by LPUSH": blocking_pop,
+    "PUBLISH to 1 subscriber": publish(1),
+    "PUBLISH to 100 subscribers": publish(100),
 }
 
 
@@ -146,11 +146,12 @@ def main():
     options = parse_arguments()
     running, results = {}, {}
     try:
-        for name in SYSTEMS_MEASURED:
+        for name in MEASURED_SYSTEMS:
             running[name] = SYSTEMS[name](options.binary)
         pids = [pid for system in running.values() for pid in system.pids]
         for number in range(options.rounds):
             for case in options.only:
+                # Reverse the order of the systems in every second round.
                 for name, system in list(running.items())[:: -1 if number % 2 else 1]:
                     measure.wait_idle(pids)
                     before = measure.cpu_seconds(system.pids)
@@ -161,10 +162,11 @@ def main():
         for system in running.values():
             system.stop()
     print(f"{options.rounds} rounds, {options.requests:,} requests, {measure.CLIENTS} clients\n")
-    print("| | " + " | ".join(f"{SYSTEMS[name].title} | ratio | CPU s" for name in SYSTEMS_MEASURED) + " |")
-    print("|" + "---|" * (1 + 3 * len(SYSTEMS_MEASURED)))
+    headers = [f"{SYSTEMS[name].title}: op/s | ratio to Redis | CPU seconds" for name in MEASURED_SYSTEMS]
+    print("| | " + " | ".join(headers) + " |")
+    print("|" + "---|" * (1 + 3 * len(MEASURED_SYSTEMS)))
     for case in options.only:
-        rates = {name: [statistics.median(values) for values in zip(*results[case, name])] for name in SYSTEMS_MEASURED}
+        rates = {name: [statistics.median(values) for values in zip(*results[case, name])] for name in MEASURED_SYSTEMS}
         cells = [f"{rate:,.0f} | {rate / rates['redis'][0]:.2f} | {cpu_seconds:.2f}" for rate, cpu_seconds in rates.values()]
         print(f"| {case} | " + " | ".join(cells) + " |")
 
@@ -175,7 +177,8 @@ def parse_arguments():
     parser.add_argument("--binary", default=BINARY, help="gyre binary (default: %(default)s)")
     parser.add_argument("--rounds", type=int, default=9, help="number of rounds (default: %(default)s)")
     parser.add_argument("--requests", type=int, default=20_000, help="requests per case (default: %(default)s)")
-    parser.add_argument("--only", action="append", choices=list(CASES), help="run only this case; repeatable (default: all)")
+    parser.add_argument("--only", action="append", choices=list(CASES),
+                        help="run only this case; may be given several times (default: all cases)")
     parser.add_argument("--quick", action="store_true", help="smoke test: one round of 1,000 requests")
     options = parser.parse_args()
     if options.quick:

@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
-"""Times `gyre import` into a new three-node cluster, from a running Redis server and from its dump file.
+"""Times `gyre import` into a new three-node cluster, once from a Redis server and once from its dump file.
 
-Exits non-zero if a key is missing, or if an import takes longer than --limit-seconds.
+Exits with a non-zero status if a key is missing after an import, or if an import takes longer than
+--limit-seconds.
 """
 
 import argparse
@@ -40,7 +41,7 @@ def main():
 
 
 def time_import(options, name, source):
-    """Imports `source` into a new cluster, and returns the duration in seconds."""
+    """Imports `source` into a new cluster, and returns the duration in seconds. `name` labels the output."""
     system = Three(options.binary)
     try:
         command = [options.binary, "import", source, "--port", str(system.port)]
@@ -53,7 +54,8 @@ def time_import(options, name, source):
             assert (keys := node.call("DBSIZE")) == options.keys, f"imported {keys:,} of {options.keys:,} keys"
     finally:
         system.stop()
-    print(f"{name}: {keys:,} keys in {elapsed:.1f} s; CPU time: import {import_cpu:.1f} s, nodes {nodes_cpu:.1f} s", flush=True)
+    print(f"{name}: {keys:,} keys in {elapsed:.1f} s; "
+          f"CPU time: {import_cpu:.1f} s in `gyre import`, {nodes_cpu:.1f} s in the nodes", flush=True)
     return elapsed
 
 

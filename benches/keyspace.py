@@ -2,8 +2,9 @@
 """Compares Gyre with redis-server on commands that cover the whole keyspace: DBSIZE, INFO keyspace, RANDOMKEY, full SCANs and KEYS.
 
 The commands are timed in five states: with a million live keys, after the keys have been deleted, after a
-restart, after FLUSHALL, and after the keys have expired. Keys that have been removed should hardly slow the
-commands down. Prints a table of durations in milliseconds, and the number of calls that a full SCAN takes.
+restart that follows the deletion, after FLUSHALL, and after the keys have expired. Gyre keeps removed keys on
+disk for a while, and the benchmark shows whether they slow the commands down; the effect should be small.
+Prints a table of durations in milliseconds, and the number of SCAN calls that a full scan takes.
 """
 
 import argparse
@@ -30,7 +31,8 @@ EXPIRY_TIMEOUT_SECONDS = 300.0
 def main():
     """Measures each system in each state."""
     options = parse_arguments()
-    print("| system | keys | DBSIZE | INFO keyspace | RANDOMKEY | SCAN COUNT 10 | COUNT 1000 | calls | KEYS |" + "\n|" + "---|" * 9)
+    print("| system | state | DBSIZE | INFO keyspace | RANDOMKEY | full SCAN, COUNT 10 | full SCAN, COUNT 1000 "
+          "| SCAN calls, COUNT 1000 | KEYS |" + "\n|" + "---|" * 9)
     for name in options.systems:
         system = SYSTEMS[name](options.binary)
         try:
@@ -45,8 +47,8 @@ def main():
 def prepare_state(system, state, keys):
     """Puts the system into `state`.
 
-    Loads `keys` keys, and then deletes, flushes or expires them, unless `state` is "live". For the state
-    "restarted", only restarts the servers.
+    Loads `keys` keys, and then deletes, flushes or expires them, unless `state` is "live". The state
+    "restarted" is an exception: it restarts the servers with whatever data the previous state has left.
     """
     if state == "restarted":
         system.restart()
@@ -82,7 +84,7 @@ def measure_commands(port):
 
 
 def scan(port, count):
-    """Runs a full SCAN. Parses as little of each page as possible, to minimize client overhead."""
+    """Runs a full SCAN. Parses as little of each reply as possible, to minimize client overhead."""
     with socket.create_connection(("127.0.0.1", port), 600.0) as client:
         cursor = b"0"
         while True:

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Measures operations on one hash that is much larger than a node's memory limit, on three nodes.
 
-The operations are single-field commands, the repair of a replica by anti-entropy, and DEL. Prints durations,
-the bytes that anti-entropy has sent, and the peak memory of each node.
+The operations are single-field commands, the repair of a replica by anti-entropy, and DEL. Prints their
+durations, the number of bytes that anti-entropy has sent, and the peak memory use of each node.
 """
 
 import argparse
@@ -22,7 +22,7 @@ from harness.resp import Resp, wait_until  # noqa: E402
 
 BATCH_FIELDS = 1_000
 TIMEOUT_SECONDS = 900
-MEMORY = "256mb"
+MEMORY_LIMIT = "256mb"
 
 
 def main():
@@ -37,8 +37,8 @@ def main():
         step(system, f"write {options.fields:,} fields", lambda: fill(system.port, options.fields))
         # Limit memory only after loading. Otherwise writing each field would need a disk read, and loading
         # would take ten times as long.
-        system.cluster.extra_flags += ["--memory", MEMORY]
-        step(system, f"restart all nodes with {MEMORY}", system.restart)
+        system.cluster.extra_flags += ["--memory", MEMORY_LIMIT]
+        step(system, f"restart all nodes with a memory limit of {MEMORY_LIMIT}", system.restart)
         with Resp(system.cluster.addresses[0], TIMEOUT_SECONDS) as node:
             for name, *rest in (["HGET"], ["HSET", "new"]):
                 fields = (f"field:{random.randrange(options.fields)}" for _ in range(1_000))
@@ -53,7 +53,7 @@ def main():
 
 
 def fill(port, fields):
-    """Writes the hash."""
+    """Writes `fields` fields to the hash, whose key is "large"."""
     with client.connect(port) as connection:
         for first in range(0, fields, BATCH_FIELDS):
             args = (arg for number in range(first, first + BATCH_FIELDS) for arg in (f"field:{number}", number))
@@ -95,7 +95,7 @@ def step(system, label, action):
     """Calls `action`, and prints its duration and the peak memory of each node."""
     elapsed = timed(action)
     peaks = ", ".join(f"{measure.peak_bytes([pid]) >> 20}" for pid in system.pids)
-    print(f"{label}: {elapsed:.3f} s; peak memory {peaks} MiB", flush=True)
+    print(f"{label}: {elapsed:.3f} s; peak memory of each node: {peaks} MiB", flush=True)
 
 
 if __name__ == "__main__":

@@ -5,13 +5,14 @@ All servers stay up throughout. Each round runs every test on each system in tur
 machine affects all systems equally. Each measurement starts when the servers are idle. All keys are
 preloaded, so every GET finds its key.
 
-The tests are redis-benchmark's defaults and the YCSB workloads. A test that supports random keys or elements
-(-r) runs in two variants. One uses random keys or elements. The other uses a single key or element, as
-redis-benchmark does by default, and has " 1" appended to its name, as in "set 1".
+The tests are redis-benchmark's default tests, and the workloads of the Yahoo! Cloud Serving Benchmark (YCSB).
+A test that supports redis-benchmark's option -r runs in two variants. One variant uses random keys or
+elements. The other uses a single key or element, as redis-benchmark does by default, and has " 1" appended to
+its name, as in "set 1".
 
-Reports medians over the rounds: throughput, its ratio to the faster of Redis and Valkey, p50, p99, and the
-CPU seconds and context switches of all server processes per million operations. Also reports peak memory.
-Prints a table, and writes JSON and an SVG chart.
+Reports medians over the rounds: the throughput, its ratio to the throughput of Redis or Valkey (whichever is
+faster), the p50 and p99 latencies, and the CPU seconds and context switches of all server processes per
+million operations. Also reports peak memory use. Prints a table, and writes JSON and an SVG chart.
 """
 
 import argparse
@@ -77,13 +78,17 @@ def run_rounds(running, cases, options):
                 keys = 0 if test.endswith(SINGLE_KEY_SUFFIX) else options.keys
                 run = measure.run(system.port, system.pids, test, pipeline, requests, keys, VALUE_BYTES, system.client_flags)
                 results.append({"round": number, "system": name, "test": test, "pipeline": pipeline, **run})
-                label = f"round {number + 1}/{options.rounds}  {test.upper():11} P={pipeline:<2}  {name:8}"
+                label = f"round {number + 1}/{options.rounds}  {test.upper():11} "
+                label += f"pipeline={pipeline:<2}  {name:8}"
                 print(f"{label} {run['rps']:>10,.0f} op/s  p99 {run['p99_ms']:.3f} ms", flush=True)
     return results
 
 
 def write_report(rounds, peaks, cases, machine, options):
-    """Prints the table, and writes the JSON and SVG files."""
+    """Prints the table, and writes the JSON and SVG files.
+
+    `rounds` holds the results of all runs, and `peaks` maps each system to its peak memory use in bytes.
+    """
     titles = {name: SYSTEMS[name.removesuffix("-old")].title for name in peaks}
     titles = {name: title + (", old" if name.endswith("-old") else "") for name, title in titles.items()}
     summary = report.summarize(rounds, list(peaks), cases)
@@ -99,7 +104,7 @@ def write_report(rounds, peaks, cases, machine, options):
         json.dump(document, file, indent=1)
     with open(f"{path}.svg", "w", encoding="utf-8") as file:
         file.write(report.chart(summary, titles, subtitle))
-    print(f"\nwritten: {path}.json, {path}.svg")
+    print(f"\nwrote {path}.json and {path}.svg")
 
 
 def machine_info():
@@ -127,7 +132,8 @@ def parse_arguments():
     systems = "; ".join(f"{name}: {kind.title}" for name, kind in SYSTEMS.items())
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0], formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("--binary", type=program, default=BINARY, help="gyre binary")
-    parser.add_argument("--old", type=program, help="a second gyre binary to compare with")
+    parser.add_argument("--old", type=program,
+                        help="a second gyre binary, such as an earlier build, to measure alongside --binary")
     parser.add_argument("--rounds", type=positive, default=9, help="number of rounds")
     parser.add_argument("--requests", type=positive, default=50_000, help="requests per test; four times as many with pipelining")
     parser.add_argument("--keys", type=positive, default=1_000_000, help="number of keys to preload")

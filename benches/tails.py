@@ -1,12 +1,13 @@
 #!/usr/bin/env python3
 """Measures tail latency under a load of half the peak throughput.
 
-The benchmark has two parts. The part "comparison" compares one Gyre node with Redis and Valkey. The part
-"events" measures three nodes during faults and background work.
+The benchmark has two parts. The first, named "comparison", compares one Gyre node with Redis and Valkey. The
+second, named "events", measures a three-node cluster during faults and background work.
 
-The client is open-loop (it does not wait for replies), so a pause of the server counts toward the latency of
-every request that was due during it. Results are medians of short runs. In the comparison, the systems take
-turns, and all of them receive requests at the same rate: half the peak throughput of the slowest system.
+The client is open-loop (it does not wait for replies), so if the server pauses, the pause counts toward the
+latency of every request that was scheduled to be sent in the meantime. Results are medians over several short
+runs. In the comparison, the systems take turns, and all of them receive requests at the same rate: half the
+peak throughput of the slowest system.
 """
 
 import argparse
@@ -24,8 +25,9 @@ from side.systems import BINARY, REFERENCES, SYSTEMS, Three, load  # noqa: E402
 
 from harness.resp import Resp  # noqa: E402
 
-# Number of requests with which the peak throughput is measured.
+# Number of requests that are sent to measure the peak throughput.
 PEAK_REQUESTS = 30_000
+# Total time that `events` waits for memtable flushes and for the ring transition to start.
 DEADLINE_SECONDS = 300.0
 
 
@@ -38,9 +40,10 @@ def main():
 
 
 def comparison(stack, options):
-    """Yields a row for each test and system.
+    """Yields a table row for each test and system.
 
-    Ratios are relative to Redis or Valkey, whichever has the higher peak throughput.
+    Each result is followed by its ratio to the result of Redis or Valkey, whichever has the higher peak
+    throughput.
     """
     running = {name: start(stack, SYSTEMS[name], options) for name in (*REFERENCES, *options.systems)}
     pids = [pid for system in running.values() for pid in system.pids]
@@ -59,7 +62,11 @@ def comparison(stack, options):
 
 
 def events(stack, options):
-    """Yields a row of SET latencies on three nodes for each event: memtable flushes, anti-entropy, an outage, a restart and a join."""
+    """Measures SET latencies on three nodes during several events, and yields a table row for each event.
+
+    The events are a flush of a RocksDB memtable, anti-entropy, the outage of a node, that node's restart, and
+    the addition of a fourth node. The runs during which none of these happens form the baseline.
+    """
     system = start(stack, Three, options)
     cluster, rate, runs = system.cluster, round(peak_throughput(system, "set", options) / 2), {}
 
@@ -70,6 +77,8 @@ def events(stack, options):
         runs[event] = [run() for _ in range(options.rounds)]
 
     deadline = time.monotonic() + DEADLINE_SECONDS
+    # Memtable flushes happen by themselves, so keep measuring until there are at least two runs with a flush
+    # and two runs without one.
     while min(len(runs.get(event, ())) for event in ("baseline", "memtable flush")) < 2 and time.monotonic() < deadline:
         before, stats = sst_files(cluster), run()
         runs.setdefault("baseline" if sst_files(cluster) == before else "memtable flush", []).append(stats)
@@ -81,6 +90,7 @@ def events(stack, options):
     cluster.start(2)
     measure_during("node restart")
     cluster.add_node()
+    # Keep up the load until the ring transition that adds the new node has started.
     while cluster.ring_state(0)[0] in ("none", "pending") and time.monotonic() < deadline:
         run()
     measure_during("fourth node joining")
@@ -88,7 +98,7 @@ def events(stack, options):
     for event, stats in runs.items():
         median, worst = report.medians(stats), max(run["p99 ms"] for run in stats)
         row = {f"event, at {rate:,} SET/s": event, "runs": len(stats), "p50 ms": median["p50 ms"], "p99 ms": median["p99 ms"]}
-        yield row | {"× baseline": median["p99 ms"] / baseline, "worst p99 ms": worst}
+        yield row | {"p99 / baseline p99": median["p99 ms"] / baseline, "worst p99 ms": worst}
 
 
 PARTS = {"comparison": comparison, "events": events}
@@ -103,7 +113,7 @@ def start(stack, kind, options):
 
 
 def peak_throughput(system, test, options):
-    """Returns the requests per second that redis-benchmark reaches."""
+    """Returns the number of requests per second that redis-benchmark achieves on `system`."""
     measure.wait_idle(system.pids)
     return measure.run(system.port, system.pids, test, 1, PEAK_REQUESTS, options.keys, len(paced.VALUE))["rps"]
 
@@ -122,7 +132,7 @@ def parse_arguments():
     parser.add_argument("--systems", type=some_of(SYSTEMS), default="one", help=f"systems to compare with Redis and Valkey: {', '.join(SYSTEMS)}")
     parser.add_argument("--keys", type=positive, default=1_000_000, help="number of keys to preload")
     parser.add_argument("--rounds", type=positive, default=9, help="runs per measurement")
-    parser.add_argument("--seconds", type=float, default=1.0, help="duration of one run")
+    parser.add_argument("--seconds", type=float, default=1.0, help="duration of one run, in seconds")
     return parser.parse_args()
 
 

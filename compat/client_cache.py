@@ -4,9 +4,10 @@
 Two readers, one for each library, connect to the first node. They repeatedly read the key `cache:busy`, which
 a writer keeps changing through the second node, and the key `cache:quiet`, which never changes.
 
-A cache must never return a value that is staler than `tracking-staleness-ms`, even while the third node is
-paused, or killed and restarted. The script exits with a non-zero status if a cache returns such a value, or
-if the caches do not reduce the number of reads that reach the server.
+A cache must never return a value that has been stale for longer than the setting `tracking-staleness-ms`
+allows, even while the third node is paused, or is killed and restarted. The script exits with a non-zero
+status if a cache returns such a value, or if the caches do not reduce the number of reads that reach the
+server.
 """
 
 import argparse
@@ -26,19 +27,28 @@ from harness.servers import GyreCluster  # noqa: E402
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 STALENESS_MS_MAX = 1_000
+"""The default value of `tracking-staleness-ms`."""
 TOLERANCE_MS = 50
-"""Tolerance for scheduling delays: the readers share two cores with the nodes, so they may process a message slightly late."""
+"""Extra staleness that is tolerated because of scheduling delays. The readers compete with the nodes for two
+CPU cores, so a reader may process an invalidation message slightly late.
+"""
 HEALTHY_SECONDS, PAUSED_SECONDS, KILLED_SECONDS = 3.0, 4.0, 3.0
+"""The length of each phase in which all nodes are up, the third node is paused, or the third node is down."""
 WRITE_INTERVAL_SECONDS = 0.02
 GETS_PER_WRITE_MAX = 8
-"""With caching, each of the two readers sends one GET per write. Without caching, they would send about a
-hundred. The number is measured while all nodes are healthy, because the first node invalidates all of its
+"""The maximum number of GETs that the first node may receive for each write of `cache:busy`. With caching,
+each of the two readers sends one GET per write. Without caching, they would send about a hundred per write.
+The number is measured only while all nodes are healthy, because the first node invalidates all of its
 clients' cache entries when another node stops responding.
 """
 
 
 class Writer(threading.Thread):
-    """Writes 0, 1, 2, … to one key, and records when each write was acknowledged, in milliseconds since the Unix epoch."""
+    """Writes the numbers 0, 1, 2, … to `cache:busy`.
+
+    `acked` maps each number to the time at which its write was acknowledged, in milliseconds since the Unix
+    epoch.
+    """
 
     def __init__(self, address):
         super().__init__()
@@ -84,7 +94,7 @@ def main():
             for reader in readers.values():
                 reader.kill()
                 reader.wait()
-    print(f"with all nodes healthy, the node received {gets_per_write:.1f} GETs per write")
+    print(f"with all nodes healthy, the first node received {gets_per_write:.1f} GETs per write")
     failures = [reader_failed(name, output, writer.acked) for name, output in outputs.items()]
     return 1 if sum(failures) or gets_per_write > GETS_PER_WRITE_MAX else 0
 
@@ -141,7 +151,10 @@ def reader_failed(name, output, acked):
         newer = next((number for number in numbers if number > int(value)), None)
         if newer is not None:
             staleness_ms = max(staleness_ms, float(last_seen_ms) - acked[newer])
-    print(f"{name}: {value_count} values, stale for at most {staleness_ms:.0f} ms; {quiet_reads} reads of an unchanged key")
+    print(
+        f"{name}: saw {value_count} values of cache:busy, each stale for at most {staleness_ms:.0f} ms; "
+        f"read cache:quiet {quiet_reads} times"
+    )
     return staleness_ms > STALENESS_MS_MAX + TOLERANCE_MS or value_count < 100 or quiet_reads < 1_000
 
 

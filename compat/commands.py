@@ -111,7 +111,9 @@ def to_dict(flat):
 
 
 def options_of(entry):
-    """Returns the keyword options of a command, without symbols such as the `*` of XADD."""
+    """Returns the keywords, such as `NX`, that the command described by `entry` accepts. Symbols, such as the
+    `*` of XADD, are left out.
+    """
     found, arguments = set(), list(entry.get(b"arguments", []))
     while arguments:
         argument = to_dict(arguments.pop())
@@ -129,8 +131,8 @@ def read_notes(redis_commands, gyre_commands):
     """Returns the notes by command name, and a list of the errors in commands.txt."""
     notes, errors, group_notes = {}, [], []
     for section, pattern, note in read_lines():
-        # `@name` stands for all unsupported commands that have the group or flag `name`, and have no note of
-        # their own.
+        # `@name` stands for all unsupported commands that belong to the group `name` or have the flag `name`,
+        # unless they have a note of their own.
         if pattern.startswith("@"):
             group_notes.append((pattern[1:], note))
             continue
@@ -158,7 +160,7 @@ def read_notes(redis_commands, gyre_commands):
 
 
 def read_lines():
-    """Yields `(section, name or pattern, note)` for each name in commands.txt."""
+    """Yields `(section, name, note)` for each command name or name pattern in commands.txt."""
     section = None
     with open(NOTES) as file:
         for line in file.read().splitlines():
@@ -170,7 +172,7 @@ def read_lines():
 
 
 def is_in_group(group, entry):
-    """Whether `group` is the group, or one of the flags, of the command that `entry` describes."""
+    """Whether the command that `entry` describes belongs to the group `group`, or has a flag of that name."""
     return group.encode() == entry[b"group"] or group in entry[b"flags"]
 
 

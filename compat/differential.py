@@ -2,8 +2,8 @@
 """Sends the same commands to Gyre and to real Redis, and compares the replies byte for byte.
 
 The script runs every case in differential.txt, then every command with a wrong number of arguments, and then
-*rounds* of random commands. A round is a sequence of commands that starts on empty databases. Every third
-round repeatedly creates and deletes a single key.
+*rounds* of random commands. A round is a sequence of commands that starts on empty databases. In every third
+round, the commands repeatedly create and delete a single key.
 
 When the replies differ, the script shrinks the sequence to the fewest commands that reproduce the difference,
 and prints them as a line that can be added to differential.txt. harness/allowed.py lists the accepted
@@ -74,7 +74,8 @@ class ServerPair:
 
     def difference(self, commands, protocol):
         """Runs `commands` on empty databases. Returns the first difference as
-        `(index, Redis's reply, Gyre's reply)`, or `None`.
+        `(index of the command, Redis's reply, Gyre's reply)`, or `None` if there is no difference. `protocol`
+        is the RESP version.
         """
         commands = [[b"HELLO", protocol], [b"SELECT", b"0"], [b"FLUSHALL"], *commands]
         replies = zip(commands, send_commands(self.redis, commands), send_commands(self.gyre, commands), strict=True)
@@ -110,13 +111,13 @@ def check_cases(pair):
             difference = pair.difference(parse(line), protocol)
             if difference:
                 differences.append(describe(parse(line), protocol, difference))
-    print(f"{len(lines)} cases", flush=True)
+    print(f"ran {len(lines)} cases from differential.txt", flush=True)
     return differences
 
 
 def check_arity(pair):
-    """Sends every command that both servers support with one argument too few and one too many. Returns the
-    differences.
+    """Sends every command that both servers support, once with one argument too few and once with one too
+    many. Returns the differences between the replies.
     """
     names = re.findall(rb"^[a-z|-]+(?=\r$)", pair.gyre.pipeline([[b"COMMAND", b"LIST"]])[0], re.MULTILINE)
     rows = pair.redis.pipeline([[b"COMMAND", b"INFO", name] for name in names])
@@ -129,7 +130,7 @@ def check_arity(pair):
             difference = pair.difference(commands, b"2")
             if difference:
                 differences.append(describe(commands, b"2", difference))
-    print(f"{len(names)} commands with wrong numbers of arguments", flush=True)
+    print(f"checked {len(names)} commands with a wrong number of arguments", flush=True)
     return differences
 
 
@@ -143,8 +144,8 @@ def wrong_counts(arity, minimum):
 
 
 def check_random(pair, options):
-    """Runs rounds of random commands, and returns the differences. Of the differences that have the same
-    command name and a similar reply from Redis, only the first is returned.
+    """Runs rounds of random commands, and returns the differences. If several differences occur in the same
+    command, and Redis's replies begin with the same 40 bytes, only the first difference is returned.
     """
     rng = random.Random(options.seed)
     differences, rounds = {}, 0
@@ -159,7 +160,7 @@ def check_random(pair, options):
             reproduced = pair.difference(shrunk, protocol)
             text = describe(shrunk, protocol, reproduced) if reproduced else describe(commands, protocol, difference)
             differences.setdefault(kind, text if reproduced else f"{text}\n    (not reproduced on a second attempt)")
-    print(f"{rounds} rounds of random commands", flush=True)
+    print(f"ran {rounds} rounds of random commands", flush=True)
     return list(differences.values())
 
 
@@ -208,8 +209,8 @@ def quote(argument):
 
 
 def parse(line):
-    """Parses a line of differential.txt. Commands are separated by `;`, and arguments are bare or
-    double-quoted with escapes.
+    """Parses a line of differential.txt. Commands are separated by `;`. An argument is either an unquoted
+    word, or a double-quoted string that may contain backslash escapes.
     """
     commands = [[]]
     for word in re.findall(r'"(?:[^"\\]|\\.)*"|\S+', line):

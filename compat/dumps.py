@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Migrates data between real Redis and Gyre by every supported method, and checks that it is unchanged.
+"""Migrates data between real Redis and Gyre by every supported method, and checks that the data is unchanged.
 
 The methods are `gyre import` (from a running server, from an RDB file and from an append-only file),
 `gyre export` to an RDB file that Redis then loads, `DUMP` and `RESTORE` in both directions, and Redis's
@@ -27,8 +27,8 @@ from harness.servers import GyreCluster, Process, responds_to_ping, free_ports  
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 TIMEOUT_SECONDS = 60
 SIZES = [1, 2, 10, 130, 600]
-"""The sizes of the test collections. Redis stores a collection in a compact encoding up to 128 or 512
-elements, so some sizes are below these limits and some are above.
+"""The sizes of the test collections. Redis uses a compact encoding for a collection of up to 128 or 512
+elements, depending on its type. The sizes are chosen so that some are below these limits and some are above.
 """
 TTL_SLACK_MS = 20_000
 """How much the expiry time of a key may differ between the two servers."""
@@ -193,18 +193,18 @@ READERS = {
 }
 
 
-def compare(one, other):
-    """Describes the first difference between the data of two servers. Returns an empty string if there is
-    none.
+def compare(redis, gyre):
+    """Describes the first difference between the data in Redis and in Gyre, or returns an empty string if the
+    data is the same. `redis` and `gyre` are connections to the two servers.
     """
-    left_keys, right_keys = contents(one), contents(other)
-    for name in sorted(left_keys.keys() | right_keys.keys()):
-        left, right = left_keys.get(name), right_keys.get(name)
-        if left is None or right is None or left[:2] != right[:2]:
-            return f"{name} is {str(left)[:300]} and {str(right)[:300]}"
-        if (left[2] < 0) != (right[2] < 0) or abs(left[2] - right[2]) > TTL_SLACK_MS:
-            return f"{name} expires at {left[2]} and {right[2]}"
-    return "" if left_keys else "there are no keys"
+    redis_keys, gyre_keys = contents(redis), contents(gyre)
+    for name in sorted(redis_keys.keys() | gyre_keys.keys()):
+        in_redis, in_gyre = redis_keys.get(name), gyre_keys.get(name)
+        if in_redis is None or in_gyre is None or in_redis[:2] != in_gyre[:2]:
+            return f"{name} is {str(in_redis)[:300]} in Redis, but {str(in_gyre)[:300]} in Gyre"
+        if (in_redis[2] < 0) != (in_gyre[2] < 0) or abs(in_redis[2] - in_gyre[2]) > TTL_SLACK_MS:
+            return f"{name} expires at {in_redis[2]} in Redis, but at {in_gyre[2]} in Gyre"
+    return "" if redis_keys else "neither server has any keys"
 
 
 def run_gyre(binary, *arguments):
@@ -216,20 +216,20 @@ def run_gyre(binary, *arguments):
 
 
 def import_from_server(binary, redis, node, port):
-    """gyre import redis://"""
+    """gyre import from a running Redis server"""
     run_gyre(binary, "import", f"redis://127.0.0.1:{redis.port}", "--port", port)
     return compare(redis.client, node)
 
 
 def import_rdb(binary, redis, node, port):
-    """gyre import dump.rdb"""
+    """gyre import from an RDB file"""
     redis.client.call("SAVE")
     run_gyre(binary, "import", os.path.join(redis.directory, "dump.rdb"), "--port", port)
     return compare(redis.client, node)
 
 
 def import_aof(binary, redis, node, port):
-    """gyre import of an append-only file"""
+    """gyre import from an append-only file"""
     client = redis.client
     client.call("CONFIG", "SET", "appendonly", "yes")
     persistence_info = lambda: client.call("INFO", "persistence")  # noqa: E731
@@ -254,7 +254,7 @@ def import_aof(binary, redis, node, port):
 
 
 def export_rdb(binary, redis, node, port):
-    """gyre export, loaded by Redis"""
+    """gyre export to an RDB file, which Redis loads"""
     run_gyre(binary, "import", f"redis://127.0.0.1:{redis.port}", "--port", port)
     redis.stop()
     run_gyre(binary, "export", os.path.join(redis.directory, "dump.rdb"), "--port", port)
@@ -275,7 +275,7 @@ def dump_and_restore(_binary, redis, node, _port):
 
 
 def migrate(_binary, redis, node, port):
-    """MIGRATE from Redis"""
+    """MIGRATE from Redis to Gyre"""
     for database in (0, 5):
         redis.client.call("SELECT", database)
         keys = redis.client.call("KEYS", "*")

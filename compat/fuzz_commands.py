@@ -2,13 +2,19 @@
 """Sends every command that Gyre supports, with edge-case arguments, to a three-node cluster.
 
 Commands are sent in four *modes*: one at a time, pipelined, inside MULTI, and from scripts. The fuzzer uses
-RESP2 and RESP3, and all consistency levels. It fails if a node panics or exits, a request is not answered,
-the test keys can no longer be written in a transaction through every node, a node's resident memory exceeds a
-limit, or a command was never sent. Such a failure of the server is called a *finding*.
+RESP2 and RESP3, and all consistency levels. The run fails if the fuzzer detects one of these faults in the
+server, which are called *findings*:
+
+- a node panics or exits;
+- a request is not answered;
+- some node can no longer run a transaction that writes the test keys;
+- a node's resident memory exceeds a limit.
+
+The run also fails if the fuzzer has not sent every command in every mode.
 
 A run consists of *passes*. A pass recreates the test keys and sends each command in each mode. It then sends
-long sequences of related commands to single keys, to produce states that no single command can. Requests are
-grouped into *sessions*, each of which uses its own connection.
+long sequences of related commands to single keys, to reach states that one command alone cannot produce.
+Requests are grouped into *sessions*, each of which uses its own connection.
 
 Commands with the `admin` flag can lock clients out or take nodes out of the ring, so they go to a separate,
 disposable cluster. All other commands go to the same cluster for the whole run, so that a memory leak grows
@@ -43,18 +49,18 @@ COMMANDS_PER_SESSION = 8
 SEQUENCES_PER_PASS = 40
 COMMANDS_PER_SEQUENCE = 25
 ADMIN_PASS_EVERY = 8
-"""Admin commands are fuzzed after the first pass, and then once in this many passes."""
+"""Admin commands are fuzzed after the first pass, and after each pass whose number is a multiple of this."""
 ADMIN_BATCHES = 3
 """How many batches of commands `Fuzzer.admin_pass` sends. Each batch contains every admin command."""
 SESSIONS_SHOWN = 2 * CONCURRENT_SESSIONS
-"""How many of the latest sessions are printed with a finding."""
+"""How many of the most recent sessions are printed when a finding is reported."""
 RSS_BYTES_MAX = 1 << 30
-"""The limit on a node's resident memory. It is far more than a node needs for the test keys, its caches and
-strings of up to `STRING_LIMIT`.
+"""The limit on a node's resident memory. It is far more than a node needs for its caches and for the test
+keys, even if their values grow to `STRING_LIMIT`.
 """
 STRING_LIMIT = "1mb"
-"""The maximum length of a string. With the default of 512 MB, SETBIT could legitimately use gigabytes of
-memory.
+"""The maximum length of a string (`proto-max-bulk-len`). With the default of 512 MB, fuzzed SETBIT commands
+could legitimately use gigabytes of memory.
 """
 NODE_FLAGS = ["--memory", "64mb", "--proto-max-bulk-len", STRING_LIMIT, "--http-port", "0", "--appendfsync", "no"]
 PINNED_SETTINGS = {"requirepass": "", "maxclients": 1_000, "proto-max-bulk-len": STRING_LIMIT}
@@ -66,8 +72,8 @@ PANIC_STATUS = 101
 
 
 class Cluster(GyreCluster):
-    """A cluster under test. If `is_disposable` is true, the cluster receives admin commands, so it is allowed
-    to reject clients and its nodes are allowed to leave.
+    """A cluster under test. If `is_disposable` is true, the cluster receives admin commands, so it is not a
+    finding if the cluster rejects clients or if its nodes leave.
     """
 
     def __init__(self, binary, is_disposable):
@@ -120,8 +126,8 @@ class Cluster(GyreCluster):
                 raise Finding(f"node {index} exited with status {status}:\n{process.log_tail()}")
 
     def check_writable(self):
-        """Writes all test keys in one transaction through every node. Raises `Finding` if the transaction
-        keeps failing, unless the cluster is disposable.
+        """Sends each node a transaction that writes all test keys. Raises `Finding` if the transaction keeps
+        failing, unless the cluster is disposable.
         """
         transaction = [["MULTI"], *(["SET", key, 1] for key in values.ALL_KEYS + values.UNUSUAL_KEYS), ["EXEC"]]
         for address in self.addresses:
@@ -203,12 +209,12 @@ class Fuzzer:
         self.cluster.check_writable()
 
     def admin_pass(self, rng):
-        """Changes every setting of a disposable cluster, and sends it each admin command, mixed with other
-        commands. Starts a new cluster whenever the current one has locked clients out.
+        """Starts a disposable cluster, changes all of its settings, and sends it each admin command, mixed
+        with other commands. Starts a new cluster whenever the current one has locked clients out.
         """
         admin_specs = [spec for spec in self.specs if "admin" in spec.flags]
         mixed = [admin_specs + rng.sample(self.data_specs, len(admin_specs)) for _ in range(ADMIN_BATCHES)]
-        # `None` stands for the sessions that change all settings.
+        # `None` stands for a special batch, whose sessions change all settings.
         batches = [mixed[0], None, *mixed[1:]]
         while batches:
             with Cluster(self.binary, is_disposable=True) as cluster:
@@ -255,7 +261,7 @@ class Fuzzer:
             session = self._session(generator, cluster, mode, [spec for spec in batch for _ in range(rng.choice([1, 2]))])
             yield session
             if rng.random() < 0.05:
-                yield Session(session.address, session.requests, "abandoned", may_close=True)
+                yield Session(session.address, session.requests, "disconnect-without-reading", may_close=True)
 
     def _sequence_session(self, generator):
         """Returns a session that recreates a key, sometimes by restoring a corrupt `DUMP` payload. The
@@ -274,8 +280,8 @@ class Fuzzer:
         return self._session(generator, self.cluster, rng.choice(MODES), rng.choices(specs, k=COMMANDS_PER_SEQUENCE), setup)
 
     def _session(self, generator, cluster, mode, specs, setup=()):
-        """Returns a session that sends the commands in `setup`, and then one command for each of `specs` in
-        `mode`.
+        """Returns a session that first sends the commands in `setup`. It then sends one generated command for
+        each entry of `specs`, in the given `mode`.
         """
         rng, requests = generator.rng, []
         for spec in specs:
@@ -298,15 +304,15 @@ class Fuzzer:
 
     @staticmethod
     def _with_pinned_settings(name, args):
-        """Returns the request `(name, args)`, followed by requests that restore any of `PINNED_SETTINGS` that
-        it may change.
+        """Returns a list that begins with the request `(name, args)`. If that request may change any of the
+        `PINNED_SETTINGS`, it is followed by requests that restore them.
         """
         pins = [setting for setting in PINNED_SETTINGS.items() if name == "config|set" and setting[0] in args]
         return [(name, args), *(("", ["CONFIG", "SET", *setting]) for setting in pins)]
 
     def _run(self, cluster, sessions):
-        """Starts `sessions`, at most `CONCURRENT_SESSIONS` at a time, and waits until each has ended or is in
-        a command that cannot be unblocked.
+        """Starts `sessions`, at most `CONCURRENT_SESSIONS` at a time, and waits until each session has
+        either ended or is blocked in a command that `CLIENT UNBLOCK` cannot interrupt.
         """
         running = collections.deque()
         for session in sessions:
@@ -328,15 +334,16 @@ class Fuzzer:
             self.succeeded |= {name.split()[0] for name in session.succeeded if name}
             if session.finding:
                 self.recent.append(session)
-        # Check the nodes first, because a panic would explain a lost connection.
+        # Check the nodes before reporting a session's failure. If a node has panicked, a session's lost
+        # connection is only a symptom, and the panic is what should be reported.
         cluster.check_nodes()
         if finding := next((session.finding for session in ended if session.finding), None):
             raise Finding(finding)
 
 
 def prelude(generator):
-    """Returns requests that put a new connection into a random state: its protocol, consistency level, user
-    and client tracking.
+    """Returns the first requests of a new connection. They randomly choose its RESP version, consistency
+    level, user and client tracking options.
     """
     rng = generator.rng
     level = [*rng.choice([[], ["READ"], ["WRITE"]]), rng.choice(["ONE", "QUORUM", "ALL"]), rng.choice(["SLOPPY", "STRICT"])]
@@ -377,7 +384,7 @@ def parse_arguments():
 
 
 def main():
-    """Runs passes until one has a finding, or the pass or time limit is reached."""
+    """Runs passes until there is a finding, or the limit set by `--passes` or `--seconds` is reached."""
     options, started = parse_arguments(), time.monotonic()
     seed = str(random.randrange(1 << 32)) if options.seed == "new" else options.seed
     print(f"seed {seed}", flush=True)
@@ -409,13 +416,14 @@ def report(fuzzer, passes, seconds):
     unsent = [f"{name} ({mode})" for name in names for mode in MODES if not fuzzer.sent[name, mode]]
     # Ignore container commands such as CONFIG, which always fail without a subcommand.
     names = [name for name in names if not any(other.startswith(f"{name}|") for other in names)]
-    only_errors = [name for name in names if name not in fuzzer.succeeded]
-    print(f"only errors: {' '.join(only_errors)}")
+    never_succeeded = [name for name in names if name not in fuzzer.succeeded]
+    print(f"commands that never succeeded: {' '.join(never_succeeded)}")
     if unsent:
-        print(f"FAILED: never sent: {', '.join(unsent)}")
+        print(f"FAILED: these commands were never sent in the mode shown: {', '.join(unsent)}")
     print(
-        f"{fuzzer.sent.total():,} commands in {passes} passes, {seconds:.0f} s: no finding; {len(names) - len(only_errors)} of "
-        f"{len(names)} commands succeeded at least once; peak memory of a node {fuzzer.cluster.rss_peak >> 20} MiB"
+        f"{fuzzer.sent.total():,} commands in {passes} passes, {seconds:.0f} s: no fault found; "
+        f"{len(names) - len(never_succeeded)} of {len(names)} commands succeeded at least once; "
+        f"peak memory of a node {fuzzer.cluster.rss_peak >> 20} MiB"
     )
     return 1 if unsent else 0
 

@@ -25,7 +25,7 @@ from harness.servers import READY_SECONDS, GyreCluster, free_ports  # noqa: E402
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 TLS_PREFIX = bytes([22, 3, 1, 60, 0, 1])
-"""The start of a TLS handshake record that announces 15 KiB of data."""
+"""The first bytes of a TLS handshake record whose header announces 15 KiB of data."""
 # For each port, the first bytes of a long, valid request. After receiving them, the node waits for the rest.
 REQUEST_PREFIXES = {
     "client": b"*2\r\n$4\r\nAUTH\r\n$9999\r\n",
@@ -48,7 +48,8 @@ def main():
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     tests = [metrics_requests_use_few_threads, connections_are_limited_per_port, a_client_that_never_reads_is_disconnected]
-    tests += [an_oversized_http_header_is_rejected, a_half_closed_connection_is_released, an_untrusted_certificate_is_rejected]
+    tests += [an_oversized_http_header_is_rejected, a_half_closed_connection_is_closed_by_the_node]
+    tests += [an_untrusted_certificate_is_rejected]
     tests += [idle_and_slow_connections_time_out] if options.long else []
     with tempfile.TemporaryDirectory() as directory:
         trusted, (tls, http, https) = CertificateAuthority(directory, "own"), free_ports(3)
@@ -88,8 +89,8 @@ class Node:
         return int((self.proc_dir / "status").read_text().split(f"{name}:")[1].split()[0])
 
     def connect(self, port, authority=None):
-        """Opens an attacker's connection to the port with the name `port`. If `authority` is given, performs
-        a TLS handshake and presents the certificate that this CA has signed.
+        """Opens an attacker's connection. `port` is the name of a port, such as `http`. If a certificate
+        `authority` is given, performs a TLS handshake and presents the certificate that it has signed.
         """
         attacker = socket.create_connection(("127.0.0.1", self.ports[port]), READY_SECONDS)
         self.attackers.append(authority.context().wrap_socket(attacker) if authority else attacker)
@@ -109,15 +110,16 @@ class Node:
 
 
 def metrics_requests_use_few_threads(node):
-    """Concurrent requests for `/metrics` must occupy only a few threads. Anyone can send them without a
-    password, and the thread pool that renders the metrics is also needed for disk reads and syncs.
+    """Concurrent requests for `/metrics` must occupy only a few threads. Anyone can send such requests
+    without a password. If they could occupy the whole thread pool that renders the metrics, they would delay
+    disk reads and syncs, which use the same pool.
     """
     before = node.status("Threads")
     for attacker in [node.connect("http") for _ in range(40)]:
         attacker.sendall(METRICS_REQUEST)
     assert all(attacker.recv(12) == b"HTTP/1.1 200" for attacker in node.attackers)
     added = node.status("Threads") - before
-    assert added <= 4, f"{added} additional threads"
+    assert added <= 4, f"the node has started {added} additional threads"
 
 
 def connections_are_limited_per_port(node):
@@ -132,7 +134,7 @@ def connections_are_limited_per_port(node):
                 node.assert_serving()
         open_count = node.socket_count() - node.baseline_sockets
         print(f"  {node.flood_size} connections to the {port} port: {open_count} remain open, RSS {node.status('VmRSS') >> 10} MiB")
-        # The node may still be rejecting and closing connections, so allow some more sockets than the limit.
+        # The node may still be rejecting and closing connections, so it may exceed the limit slightly.
         assert open_count <= connections_max + 100, port
         node.disconnect_attackers()
 
@@ -158,7 +160,7 @@ def an_oversized_http_header_is_rejected(node):
         assert attacker.recv(12) in (b"HTTP/1.1 431", b"")
 
 
-def a_half_closed_connection_is_released(node):
+def a_half_closed_connection_is_closed_by_the_node(node):
     """The node closes a connection whose client has shut down its sending side in the middle of a request."""
     for port, prefix in REQUEST_PREFIXES.items():
         attacker = node.connect(port)

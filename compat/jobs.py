@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Tests job queues and other frameworks that use Redis against three Gyre nodes.
+"""Tests job queues and other Redis-based frameworks against three Gyre nodes.
 
 Each job must run exactly once. If nodes are killed (`--kill`), a job may run more than once, and
 harness/frameworks.py lists the losses that are tolerated for each framework.
@@ -31,12 +31,15 @@ ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 READY_SECONDS = 60
 LOG_LINES = 8
 RUN_SECONDS, JOBS_PER_SECOND = 120, 10
-"""The time limit for one framework allows `RUN_SECONDS`, plus the time that its jobs would take at a rate of
-`JOBS_PER_SECOND`.
+"""The time limit for one framework is the sum of `RUN_SECONDS`, the time that its jobs would take at a rate
+of `JOBS_PER_SECOND`, and its `idle_timeout_s`.
 """
 SETTLE_SECONDS = 1.0
 """How long to keep waiting after the last job has run, in case a job runs a second time."""
 KILLS, KILL_INTERVAL_SECONDS, DOWN_SECONDS = 3, 8.0, 2.0
+"""With `--kill`: how many times a server is killed, the time between two kills, and how long a killed server
+stays down.
+"""
 RESTART_IDLE_SECONDS = 10.0
 """If no job runs for this long after the servers were killed, all workers are restarted once. Without the
 restart, a Dramatiq worker would never release the messages that it failed to reschedule during the outage.
@@ -125,7 +128,7 @@ class FrameworkTest:
         self.marks.read()
 
     def start(self, is_worker, number):
-        """Starts the worker or the sender of node `number`."""
+        """Starts the worker or the sender that connects to node `number`."""
         addresses = self.servers.addresses
         server, other = (addresses[(number + offset) % len(addresses)] for offset in (0, 1))
         variables = {"JOBS_NUMBER": str(number), "JOBS_SERVER": server, "JOBS_OTHER": other}
@@ -175,7 +178,9 @@ class FrameworkTest:
 
     def is_done(self):
         """Whether all jobs have been sent, and either all of them have run or no job has run for too long.
-        Also stops the workers after `RESTART_IDLE_SECONDS`, so that `check_processes` restarts them.
+
+        As a side effect, if the test kills servers and no job has run for `RESTART_IDLE_SECONDS`, this method
+        stops the workers, so that `check_processes` restarts them.
         """
         if any(sender.running() for sender in self.senders.values()):
             return False

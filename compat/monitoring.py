@@ -79,11 +79,11 @@ def main():
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
         check_page(cluster, browser, options.screenshots)
         check_login(cluster, browser)
-    print("contrib/, gyre top and the web page: ok")
+    print("the alerts and dashboard in contrib/, gyre top and the web page: ok")
 
 
 def generate_load(address):
-    """Simulates the traffic of a web shop until the connection to the node is lost."""
+    """Simulates the traffic of an online store until the connection to the node is lost."""
     with contextlib.suppress(OSError), Resp(address, WAIT_SECONDS) as node:
         while True:
             user = int(random.paretovariate(1))

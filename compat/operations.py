@@ -2,8 +2,9 @@
 """Tests the operations guide by running the commands in it against a three-node cluster.
 
 The script runs the indented code blocks of the pages in docs/operations/, in the order in which
-docs/SUMMARY.md lists the pages. It replaces the ports in the examples with free ones. It exits with a
-non-zero status as soon as a block fails, or a key that was written at the start is missing after a block.
+docs/SUMMARY.md lists the pages. It replaces the ports in the examples with free ones. It writes some keys
+before the first block, and reads them back after each block. It exits with a non-zero status as soon as a
+block fails or one of those keys is missing.
 """
 
 import argparse
@@ -25,8 +26,9 @@ DOCS = os.path.join(ROOT, "docs")
 FIRST_PORT = 6379
 """The first client port that the examples use."""
 PORT_COUNT = 12
-"""The number of client ports that the examples use. They use the same number of peer ports."""
+"""The number of client ports that the examples use. Each client port has a corresponding peer port."""
 BLOCK_SECONDS = 300
+"""The time limit for one code block."""
 KEY_COUNT = 500
 
 
@@ -102,8 +104,8 @@ def remap_ports(text, base):
 
 
 def run_block(text, directory, environment, log):
-    """Runs one block in a new shell, and returns that process so that its background jobs can be killed
-    later.
+    """Runs one block in a new shell. Returns the shell's process, so that the background jobs that the block
+    has started can be killed later.
     """
     print(text, end="", flush=True)
     # Pass the block on standard input rather than as an argument. Some blocks find a node's process by

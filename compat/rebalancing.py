@@ -21,10 +21,12 @@ from harness.servers import GyreCluster  # noqa: E402
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 CASE = "rebalancing"
 RUNNERS = {"venv": "redis_py.py", "node": None}
-"""A runner is a program that runs test cases with one client library (see harness/matrix.py). This dict maps
-a runtime to its runner that implements `CASE`. `None` means that all runners of the runtime implement it.
+"""The runners that implement the test case `CASE`. A *runner* is a program that runs test cases with one
+client library. The keys of this dict are the runtimes that harness/matrix.py defines: `venv` is Python in a
+virtual environment, and `node` is Node.js. The value `None` stands for all runners that use the runtime.
 """
 TRANSITION_SECONDS = 60.0
+"""The time limit for one ring transition."""
 STABLE_SECONDS = 2.0
 """How long the clients run on an unchanged ring, before the first transition and after the last."""
 

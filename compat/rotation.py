@@ -38,8 +38,8 @@ def main():
 
 
 def cluster_secret_rotation(binary, directory):
-    """Replaces the cluster secret in three rolling restarts. The nodes must reconnect after each restart, and
-    must finally reject a node that has only the old secret.
+    """Replaces the cluster secret in three rolling restarts. The nodes must reconnect after each restart. At
+    the end, they must reject a node that has only the old secret.
     """
     with GyreCluster(binary, 2, [*FLAGS, "--cluster-secret", "old"]) as cluster:
         for secret, *secondary in (["old", "--cluster-secret-secondary", "new"], ["new", "--cluster-secret-secondary", "old"], ["new"]):
@@ -125,7 +125,7 @@ def wait_connected(cluster):
 
 
 def replies_ok(address, *command):
-    """Whether `command`, sent on a new connection, gets the reply OK."""
+    """Sends `command` on a new connection, and returns whether the reply is OK."""
     try:
         with Resp(address) as node:
             return node.call(*command) == "OK"
@@ -134,7 +134,7 @@ def replies_ok(address, *command):
 
 
 def accepts_peer(port, authority):
-    """Whether the peer port `port` accepts the certificate that `authority` has signed.
+    """Whether the node that listens for peers on `port` accepts the certificate that `authority` has signed.
 
     Connects with that certificate, sends HELLO (the first message of the handshake between two nodes), and
     checks that the node replies.

@@ -27,7 +27,8 @@ from harness.servers import GyreCluster, RedisReference  # noqa: E402
 
 RUNNER_SECONDS = 120
 BULK_SIZE, BULK_SIZE_QUICK = 10_000, 1_000
-"""The number of keys or commands in cases such as `scan` and `pipeline`, without and with `--quick`."""
+"""The number of keys or commands in cases such as `scan` and `pipeline`. `--quick` uses the smaller number.
+"""
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 
 
@@ -46,7 +47,7 @@ def main():
             json.dump({"seconds": round(time.monotonic() - started, 1), "results": results}, file, indent=1)
     print(table.render(clients, results))
     print(table.failures(results))
-    print(f"in {time.monotonic() - started:.0f} s")
+    print(f"finished in {time.monotonic() - started:.0f} s")
     failed = sum(not result["ok"] for result in results)
     print(f"{len(results) - failed} passed, {failed} failed")
     return 1 if failed or not results else 0
@@ -56,7 +57,10 @@ def parse_arguments():
     """Parses the command line."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     default = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
-    parser.add_argument("--hosts", help="comma-separated HOST:PORT list of a running cluster; its data is not flushed")
+    parser.add_argument(
+        "--hosts",
+        help="test the running cluster at these comma-separated HOST:PORT addresses; its data is not flushed",
+    )
     parser.add_argument("--binary", default=default, help="gyre binary to start (default: %(default)s)")
     parser.add_argument("--reference", action="store_true", help="test real Redis instead of Gyre")
     parser.add_argument("--client", action="append", help="run only clients whose name has this prefix; repeatable")
@@ -123,7 +127,9 @@ def is_case_selected(options, case):
 
 
 def runner_arguments(client, nodes, cluster, number, cases, options):
-    """Returns the command-line arguments for one runner."""
+    """Returns the command-line arguments for one runner. `number` is the index of its entry node in `nodes`.
+    `cluster` lists the addresses for cluster clients.
+    """
     arguments = ["--client", client.name, "--entry", nodes[number], "--nodes", ",".join(nodes)]
     arguments += ["--cluster-entry", cluster[number], "--cases", ",".join(cases)]
     arguments += ["--prefix", f"compat:{client.name}:{number}:{os.getpid()}"]
@@ -157,7 +163,8 @@ def run_one(client, command, environment, cases, entry):
         if line:
             results.append(make_result(client, case, entry, line["ok"], line["detail"], line["ms"]))
         else:
-            results.append(make_result(client, case, entry, False, f"no result; {exit_reason} {tail}"))
+            detail = f"the case printed no result; {exit_reason} {tail}"
+            results.append(make_result(client, case, entry, False, detail))
     return results
 
 

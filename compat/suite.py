@@ -35,8 +35,8 @@ QUICK_TEST_SECONDS = 120
 # thousands of commands, one at a time.
 LONG_UNITS = ["sort", "hyperloglog"]
 LONG_TESTS = "/[Ff]uzz|stress|#4906|10000 |order consistency|encoding conversion|payload random|expired volatile|does not leak in the Lua stack"
-# Skip the tests that need DEBUG or Redis's replication. The suite itself skips the tests that are tagged
-# `external:skip`, because it has not started the server.
+# Skip the tests that need DEBUG or Redis's replication. The suite also skips the tests that are tagged
+# `external:skip`, which need a server that the suite starts itself.
 TAGS = "-needs:debug -needs:pfdebug -needs:repl"
 OUTCOME = re.compile(r"^\[(ok|skip|ignore|err|exception)\]: (.*)$")
 
@@ -80,7 +80,7 @@ def read_skipped():
                 unit.append(line.strip())
     unknown = skipped.keys() - set(UNITS)
     if unknown:
-        raise ValueError(f"{SKIP_LIST} has units that are not run: {unknown}")
+        raise ValueError(f"{SKIP_LIST} names units that this script does not run: {unknown}")
     return skipped
 
 

@@ -2,8 +2,8 @@
 """Tests TLS connections to a cluster that `gyre dev --tls` has started.
 
 The clients are redis-cli, redis-benchmark, the `gyre` CLI, and redis-py in standalone and cluster mode. The
-script also checks that a client cannot connect without TLS, or without trusting the CA. It exits with a
-non-zero status at the first failure.
+script also checks that a client fails to connect if it does not use TLS or does not trust the CA. The script
+exits with a non-zero status at the first failure.
 """
 
 import argparse
@@ -67,7 +67,7 @@ def check_redis_tools(port, ca, certificate, key):
 
 
 def check_gyre_cli(binary, port, ca):
-    """Tests the `gyre` commands for operators."""
+    """Tests that `gyre status`, `gyre ring` and `gyre hot` can connect over TLS."""
     for command in ("status", "ring", "hot"):
         output = expect(f"gyre {command} works", [binary, command, "--tls", "--cacert", ca, "--port", str(port)], "")
         # `gyre status` starts the line of a node with `UN` if that node is up and in its normal state.

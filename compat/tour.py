@@ -1,14 +1,14 @@
 #!/usr/bin/env python3
-"""Demonstrates how Gyre handles node failures, in about two minutes and with redis-cli as the client.
+"""Demonstrates how Gyre handles node failures, with redis-cli as the client. Takes about two minutes.
 
-Starts three `gyre server` processes, and checks that:
+The script starts three `gyre server` processes, and checks that:
 
 - a key written through one node can be read through the others;
 - requests at the consistency level QUORUM still succeed after one node is killed;
 - after two nodes are killed, requests at QUORUM fail with `-UNAVAILABLE`, but requests at ONE still succeed;
 - all data survives a restart.
 
-Exits with a non-zero status at the first check that fails.
+The script exits with a non-zero status at the first check that fails.
 """
 
 import argparse
@@ -26,6 +26,7 @@ from harness.servers import GyreCluster, is_cluster_ready  # noqa: E402
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 CLI_SECONDS = 20
 DETECTION_SECONDS = 15
+"""How long the nodes may take to notice that a peer has been killed or restarted."""
 KEY_COUNT = 50
 TTL_SECONDS = 10
 
@@ -53,17 +54,17 @@ def main():
 
 def tour(cluster, addresses):
     """Runs all steps in order."""
-    all_nodes_up(addresses)
+    check_all_nodes_up(addresses)
     expires = time.monotonic() + TTL_SECONDS
     expect(addresses[0], "OK", "set", "expiring", "v", "ex", str(TTL_SECONDS))
     write(addresses[0], "healthy")
-    one_killed(cluster, addresses)
-    two_killed(cluster, addresses)
-    restarted(cluster, addresses)
-    expired(addresses, expires)
+    check_one_node_killed(cluster, addresses)
+    check_two_nodes_killed(cluster, addresses)
+    check_restarts(cluster, addresses)
+    check_expiry(addresses, expires)
 
 
-def all_nodes_up(addresses):
+def check_all_nodes_up(addresses):
     """Runs SET, GET and DEL on one key, each through a different node."""
     for i, address in enumerate(addresses):
         second, third = addresses[(i + 1) % 3], addresses[(i + 2) % 3]
@@ -77,7 +78,7 @@ def all_nodes_up(addresses):
     print_passed("set, get, del and `set k v ex` work on all three nodes, and each node reads the others' writes")
 
 
-def one_killed(cluster, addresses):
+def check_one_node_killed(cluster, addresses):
     """Kills one node, and checks that QUORUM requests succeed, even immediately after the kill."""
     cluster.kill(2)
     for address in addresses[:2]:
@@ -86,22 +87,29 @@ def one_killed(cluster, addresses):
     read(addresses[1], "degraded")
     expect(addresses[1], "1", "incr", "counter")
     expect(addresses[0], "2", "incr", "counter")
-    print_passed("one node killed: QUORUM serves every read and write")
+    print_passed("one node killed: every read and write at QUORUM still succeeds")
 
 
-def two_killed(cluster, addresses):
+def check_two_nodes_killed(cluster, addresses):
     """Kills a second node. Checks that QUORUM requests fail with a clear error, and that requests at ONE
     still succeed for the keys that the remaining node stores.
     """
     cluster.kill(1)
-    wait_until("QUORUM fails with UNAVAILABLE", lambda: is_unavailable(addresses[0]), DETECTION_SECONDS)
+    wait_until(
+        "a write at QUORUM fails with UNAVAILABLE", lambda: is_unavailable(addresses[0]), DETECTION_SECONDS
+    )
     reply = cli(addresses[0], "get", "healthy:0")
     check(reply.startswith("UNAVAILABLE") and "needed 2" in reply, f"a read at QUORUM returned {reply!r}")
-    print_passed(f"two nodes killed: QUORUM returned `{reply.strip()}`")
+    print_passed(f"two nodes killed: a read at QUORUM returned `{reply.strip()}`")
     commands = ["CONSISTENCY ONE"] + [f"GET degraded:{i}" for i in range(KEY_COUNT)] + ["SET alone v", "GET alone"]
     found = cli_batch(addresses[0], commands)
-    check(found == ["OK", *(f"degraded {i}" for i in range(KEY_COUNT)), "OK", "v"], f"at ONE: {found[:5]}…")
-    print_passed("ONE still serves reads and writes of the keys that the remaining node stores")
+    check(
+        found == ["OK", *(f"degraded {i}" for i in range(KEY_COUNT)), "OK", "v"],
+        f"the requests at ONE returned {found[:5]}…",
+    )
+    print_passed(
+        "two nodes killed: reads and writes at ONE still succeed for the keys that the remaining node stores"
+    )
 
 
 def is_unavailable(address):
@@ -109,7 +117,7 @@ def is_unavailable(address):
     return cli(address, "set", "refused", "v").startswith("UNAVAILABLE")
 
 
-def restarted(cluster, addresses):
+def check_restarts(cluster, addresses):
     """Restarts the two killed nodes, and later the whole cluster. Each time, every node must return all
     acknowledged writes, including the writes that it missed while it was down.
     """
@@ -133,7 +141,7 @@ def restarted(cluster, addresses):
         read(address, "degraded")
         read(address, "healed")
     check(all(is_cluster_ready(address, 3) for address in addresses), "not every node reports a healthy cluster of three")
-    print_passed("the whole cluster stopped with SIGTERM and restarted: no data was lost")
+    print_passed("all nodes stopped with SIGTERM and restarted: no data was lost")
 
 
 def wait_serving(cluster, addresses):
@@ -142,7 +150,7 @@ def wait_serving(cluster, addresses):
     """
     cluster.wait_ready()
     for address in addresses:
-        wait_until(f"{address} serves QUORUM", lambda p=address: serves_quorum(p), DETECTION_SECONDS)
+        wait_until(f"{address} serves reads at QUORUM", lambda p=address: serves_quorum(p), DETECTION_SECONDS)
 
 
 def serves_quorum(address):
@@ -152,12 +160,14 @@ def serves_quorum(address):
     return all(cli(address, "get", "none") == "" for _ in range(2 * os.cpu_count()))
 
 
-def expired(addresses, expires):
+def check_expiry(addresses, expires):
     """Waits until the time `expires`, and checks that the key `expiring` has then expired on every node."""
     time.sleep(max(0.0, expires - time.monotonic()) + 0.1)
     for address in addresses:
         expect(address, "0", "exists", "expiring")
-    print_passed(f"the key set with `ex {TTL_SECONDS}` has expired, across restarts")
+    print_passed(
+        f"the key set with `ex {TTL_SECONDS}` has expired on every node, although the nodes were restarted"
+    )
 
 
 class CheckFailed(Exception):

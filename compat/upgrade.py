@@ -24,8 +24,8 @@ ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 WAIT_SECONDS = 60
 PAUSE_SECONDS = 0.02
 ROUNDS = 50
-"""A node counts as serving requests once it has completed this many consecutive rounds without an error. In a
-*round*, a `Writer` writes one number to keys of all types.
+"""In one *round*, a `Writer` writes a number to keys of all types. A node counts as serving requests once its
+`Writer` has completed this many consecutive rounds without an error.
 """
 SCRIPT = "return redis.call('SADD', KEYS[1], ARGV[1])"
 SHA = hashlib.sha1(SCRIPT.encode()).hexdigest()
@@ -83,7 +83,8 @@ class Writer(threading.Thread):
         self.consecutive += 1
 
     def check(self, node):
-        """Asserts that `node` returns every write acknowledged so far, and that none was applied twice."""
+        """Asserts that `node` returns every write acknowledged so far, and that no write took effect twice.
+        """
         key, acked = self.key, set(self.acked)
         values_by_type = {
             "strings": filter(None, node.call("MGET", *(f"{key}:{number}" for number in acked))),
@@ -110,19 +111,23 @@ def main():
     options = parser.parse_args()
     with GyreCluster(options.old) as cluster:
         data, backups = populate(cluster.addresses[0]), os.path.join(cluster.directory, "backups")
-        gyre(cluster, 0, "backup", backups).check_returncode()
+        run_gyre(cluster, 0, "backup", backups).check_returncode()
         cluster.binary = os.path.abspath(options.binary)
-        with load(cluster) as writers:
+        with running_writers(cluster) as writers:
             wait_serving(writers)
             for index in range(len(writers)):
                 upgrade_node(cluster, index, writers)
                 check(cluster, data, writers)
                 acked, attempted = sum(len(writer.acked) for writer in writers), sum(writer.attempted for writer in writers)
-                print(f"{index + 1} of 3 nodes upgraded: {acked} of {attempted} rounds acknowledged, none lost", flush=True)
+                print(
+                    f"{index + 1} of 3 nodes upgraded: {acked} of {attempted} rounds of writes were "
+                    "acknowledged, and no acknowledged write was lost",
+                    flush=True,
+                )
         print(f"the replicas of {repair_and_compare(cluster)} keys are equal", flush=True)
         check(cluster, data, writers)
         with GyreCluster(options.binary, nodes=1) as restored:
-            gyre(restored, 0, "restore", backups).check_returncode()
+            run_gyre(restored, 0, "restore", backups).check_returncode()
             wait_for_user(restored)
             check(restored, data, [])
     print("the new binary restores a backup made by the old one: ok")
@@ -133,7 +138,7 @@ def call_all(node, commands):
     return [node.call(*command.split()) for command in commands.split(";")]
 
 
-def gyre(cluster, index, *args):
+def run_gyre(cluster, index, *args):
     """Runs a `gyre` command against node `index`."""
     command = [cluster.binary, *args, "--port", str(cluster.ports[index])]
     return subprocess.run(command, stdout=subprocess.DEVNULL, timeout=WAIT_SECONDS, check=False)
@@ -158,7 +163,7 @@ def read(node):
 
 
 @contextlib.contextmanager
-def load(cluster):
+def running_writers(cluster):
     """Runs one writer per node. On failure, prints the nodes' logs and each writer's last error."""
     writers = [Writer(address) for address in cluster.addresses]
     for writer in writers:
@@ -178,9 +183,9 @@ def upgrade_node(cluster, index, writers):
     """Stops node `index`, and restarts it with `cluster.binary`.
 
     The writers on the other two nodes must keep succeeding while the node is down. Every quorum then consists
-    of exactly those two nodes, which tests that they work together even if they run different binaries.
+    of exactly those two nodes, so the test shows that they work together even if they run different binaries.
     """
-    can_stop = lambda: gyre(cluster, index, "status", "--can-stop").returncode == 0  # noqa: E731
+    can_stop = lambda: run_gyre(cluster, index, "status", "--can-stop").returncode == 0  # noqa: E731
     wait_until(f"node {index} can be stopped safely", can_stop, WAIT_SECONDS, interval_s=1)
     cluster.processes[index].stop()
     assert cluster.processes[index].child.returncode == 0, f"node {index} did not shut down cleanly"
@@ -217,7 +222,7 @@ def check(cluster, data, writers):
 
 def repair_and_compare(cluster):
     """Runs a full repair, and waits until the replicas of every key agree. Returns the number of keys."""
-    gyre(cluster, 0, "repair", "--all").check_returncode()
+    run_gyre(cluster, 0, "repair", "--all").check_returncode()
     with Resp(cluster.addresses[0], WAIT_SECONDS) as node:
 
         def agree(key):

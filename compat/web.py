@@ -33,8 +33,9 @@ def main():
         schemathesis, "run", f"http://127.0.0.1:{port}/openapi.json",
         "--seed", "1", "--max-examples", str(options.examples),
         "--phases", "examples,coverage,fuzzing", "--continue-on-failure",
-        # This check expects every valid request to succeed. But the node rightly rejects some of them, such
-        # as a request with `If-Match` for a missing key.
+        # The `positive_data_acceptance` check is excluded, because it expects every well-formed request to
+        # succeed. The node correctly rejects some well-formed requests, such as one with `If-Match` for a
+        # missing key.
         "--exclude-checks", "positive_data_acceptance",
     ]  # fmt: skip
     with (

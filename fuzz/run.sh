@@ -3,8 +3,8 @@
 # and runs each for SECONDS.
 #
 # Each target starts from its sample inputs in seeds.tar.xz and from the inputs that earlier runs saved in
-# corpus/. A failing input is saved in artifacts/; pass it to the target's binary to reproduce the failure.
-# With 0 seconds, only the existing corpus is run.
+# corpus/. A failing input is saved in artifacts/; pass it to the target's binary to reproduce the failure. If
+# SECONDS is 0, each target runs its existing inputs once, and generates no new ones.
 set -euo pipefail
 seconds=$1
 shift

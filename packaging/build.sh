@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Builds the packages in DIRECTORY. The .deb contains BINARY, a dynamically linked gyre binary. The tarball
-# and the build context for the container image contain STATIC_BINARY, a statically linked one.
+# Builds the packages, and writes them to DIRECTORY. The .deb contains BINARY, a dynamically linked gyre
+# binary. The tarball and the build context for the container image contain STATIC_BINARY, a statically linked
+# one.
 #
 #   packaging/build.sh BINARY STATIC_BINARY DIRECTORY [DEBIAN_REVISION]
 set -euo pipefail
@@ -14,8 +15,8 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 cd "$work"
 
-# install_binary BINARY DIRECTORY: copies the binary without its debug information, but keeps function names
-# for profiles and panic backtraces.
+# install_binary BINARY DIRECTORY: copies BINARY to DIRECTORY. Removes the debug information, but keeps
+# function names for profiles and panic backtraces.
 install_binary() { strip --strip-debug -o "$2/gyre" "$1"; }
 
 # Files shared by the .deb and the tarball.

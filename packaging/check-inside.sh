@@ -22,7 +22,7 @@ dpkg -i gyre_*-1_*.deb
 [ "$(unit_property ActiveState)" = inactive ]
 [ "$(stat -c '%U %a' /etc/gyre/gyre.toml)" = 'gyre 640' ]
 systemd-analyze verify gyre.service
-# Check that the manual pages are installed, by looking for the option `--allow-resurrection`.
+# Check that the manual pages are installed, by searching one of them for its option `--allow-resurrection`.
 man gyre-restore | grep resurrection
 bash -c '. /usr/share/bash-completion/completions/gyre.bash && complete -p gyre'
 systemctl enable --now gyre
@@ -57,7 +57,7 @@ dpkg --remove gyre
 dpkg --purge gyre
 [ -z "$(find /etc -name 'gyre*')" ]
 
-: Install the tarball, and reuse the data that the package left behind
+: Install the tarball, and reuse the data that the removed .deb left behind
 tar -xf gyre-*.tar.gz -C /usr/local --strip-components=1
 hash -r
 install -Dm644 -t /etc/gyre /usr/local/share/gyre/gyre.toml
@@ -65,14 +65,15 @@ systemctl enable --now /usr/local/share/gyre/gyre.service
 expect_reply value get key
 systemctl stop gyre
 
-: Run the contents of the container image, as the user of the image and as PID 1
+: Run the binary from the container image, as PID 1 and with the unprivileged user ID of the image
 mkdir -p image/proc image/dev
 tar -xf image.tar -C image
 mount --rbind /dev image/dev
 GYRE_DIR=/data unshare --pid --fork --mount-proc --root image --setuid 65532 --setgid 65532 /usr/bin/gyre server &
 expect_reply OK set other value
 expect_reply 7 eval 'pcall(error) return 7' 0
-# The static binary must resolve host names even if nsswitch.conf names an unknown source (see names.c).
+# The static binary must resolve host names even if nsswitch.conf lists an unknown lookup service, here
+# `elsewhere` (see names.c).
 echo '127.0.0.1 node' >image/etc/hosts
 echo 'hosts: elsewhere' >image/etc/nsswitch.conf
 chroot image gyre status --host node

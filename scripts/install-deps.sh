@@ -42,6 +42,7 @@ if [ ${#missing[@]} -gt 0 ]; then
   sudo=""
   [ "$(id -u)" = 0 ] || sudo="sudo"
   $sudo apt-get update -qq
-  # redis-server is used only for comparisons, so keep the package from starting it as a service.
+  # Tests use `redis-server` only to compare its replies with Gyre's, so `RUNLEVEL=1` keeps the package from
+  # starting it as a service.
   DEBIAN_FRONTEND=noninteractive RUNLEVEL=1 $sudo apt-get install -y -qq --no-install-recommends "${missing[@]}"
 fi

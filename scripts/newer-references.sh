@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Installs reference servers that are newer than Debian's `redis-server`, and prints the paths of their
-# binaries. Tests compare Gyre's replies with the replies of these servers and of Debian's.
+# Installs Redis-compatible servers that are newer than Debian's `redis-server`, and prints the paths of their
+# binaries. Tests use these servers and Debian's `redis-server` as *references*: they compare Gyre's replies
+# with the replies of each reference.
 #
 # By default, the script installs Redis 7.2 and Valkey from conda-forge into the build directory. To install
 # other servers instead, pass them as arguments, such as `kvrocks=2.14.0`. The script prints no paths if

@@ -10,8 +10,8 @@ version=$1 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 
 commit=$(git rev-parse --quiet --verify "refs/tags/v$version^{commit}" || true)
 # If the release has no tag in this clone, use the commit that set the version in `Cargo.toml`. Skip this
-# search in a shallow clone: there, the oldest commit appears to add every line, so it could be chosen
-# wrongly.
+# search in a shallow clone: there, the oldest commit appears to add every line, so the search could mistake
+# it for the commit that set the version.
 if [ -z "$commit" ] && [ "$(git rev-parse --is-shallow-repository)" = false ]; then
   commit=$(git log --format=%H -G"^version = \"${version//./\\.}\"" -- Cargo.toml | tail -1)
 fi

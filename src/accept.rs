@@ -24,9 +24,9 @@ use crate::worker::node::Node;
 use handshakes::TlsHandshaker;
 
 const TOO_MANY_CLIENTS_TEXT: &str = "ERR max number of clients reached";
-/// Maximum number of unauthenticated connections to the peer port. The limit keeps them from using up the
-/// file descriptors that authenticated peer connections and the store need (see [`files`]). If a real peer's
-/// connection is closed because of this limit, the peer connects again.
+/// Maximum number of unauthenticated connections to the peer port. The limit keeps such connections from
+/// using up the file descriptors that authenticated peer connections and the store need (see [`files`]). If a
+/// real peer's connection is closed because of this limit, the peer connects again.
 const PEER_HANDSHAKES_MAX: usize = 128;
 
 /// A node's bound listening sockets.
@@ -38,7 +38,8 @@ pub struct ListenSockets {
     pub peers: Vec<TcpListener>,
 }
 
-/// Starts one accept thread per listener. The threads run until the process exits.
+/// Starts one accept thread per listener. The threads are never joined, and stop accepting connections when
+/// the node shuts down.
 pub fn start(
     node: &Arc<Node>,
     shared: &Arc<SharedState>,
@@ -83,6 +84,7 @@ fn accept_clients(
     handshaker: Option<TlsHandshaker>,
 ) -> io::Result<()> {
     let (node, shared) = (Arc::clone(node), Arc::clone(shared));
+    // Skip worker 0, which runs the control plane and serves no clients.
     let mut workers = (1..node.mailboxes.len()).cycle();
     let dispatch = move |node: &Arc<Node>, stream: TcpStream| {
         let Some(worker) = workers.next() else { return };
@@ -112,6 +114,7 @@ fn accept_clients(
     Ok(())
 }
 
+/// Like [`accept_clients`], but for HTTP connections, which are accepted even before the node is ready.
 fn accept_http(
     node: &Arc<Node>,
     shared: &Arc<SharedState>,
@@ -141,9 +144,9 @@ fn accept_http(
 }
 
 /// Starts a thread that accepts peer connections and hands them to worker 0, the control plane's worker. Each
-/// connection holds a weak reference to `unauthenticated` until it has completed the TLS handshake, if any,
-/// and the handshake of the peer protocol. So the weak count is the number of unauthenticated connections
-/// across all peer listeners.
+/// connection holds a weak reference to `unauthenticated` until it has completed the handshake of the peer
+/// protocol, which follows the TLS handshake if TLS is used. So the weak count is the number of
+/// unauthenticated connections across all peer listeners.
 fn accept_peers(
     node: &Arc<Node>,
     listener: TcpListener,
@@ -193,9 +196,10 @@ fn hand_off_to_worker(
 /// the ACL users. Clients that connect meanwhile wait in the listen backlog instead of receiving errors. If
 /// too few peers are up, the deadline ensures that clients still get an error promptly.
 fn wait_until_ready(node: &Node) {
+    // The usual deadline, which limits the wait for a quorum of nodes to become reachable.
     const QUORUM_WAIT_MAX: Duration = Duration::from_secs(1);
-    // The longer deadline for a node that is still waiting to check its clock. If no peer is available for
-    // that check, the node starts to trust its own clock within this time.
+    // The longer deadline for a node that has not yet checked its clock against its peers' clocks. It is long
+    // enough for a node that can reach no peer to give up on that check and trust its own clock.
     const CLOCK_WAIT_MAX: Duration = Duration::from_secs(4);
     let started = Instant::now();
     while matches!(

@@ -29,12 +29,13 @@ pub enum StartupError {
         setting: &'static str,
         source: io::Error,
     },
-    /// The store has corruption that the node can neither run with nor repair by a salvage while it is
-    /// running.
+    /// The store is so corrupt that the node cannot run. The node therefore cannot salvage it (copy the
+    /// readable data into a new store) either, because a salvage happens while the node is running.
     #[error(
-        "{reason}\nIf other nodes have replicas of this node's data, move {dir} away and start this node with the same settings and \
-         `--node-id` (see `gyre status` on another node): it then restores its data from them. Otherwise, restore the directory \
-         from a copy.",
+        "{reason}\nIf other nodes have replicas of this node's data, move {dir} away and start this node \
+         with the same settings, and with its previous ID as `--node-id` (`gyre status` on another node \
+         shows the ID). The node then restores its data from the other replicas. If there are no other \
+         replicas, restore the directory from a copy.",
         dir = dir.display()
     )]
     Corrupt {

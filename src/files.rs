@@ -1,8 +1,8 @@
-//! Budget of file descriptors.
+//! Divides the process's file descriptors between client connections and the store.
 //!
 //! Each client connection uses one file descriptor. If clients took all descriptors, the store could not open
-//! its SST files, and after one such failure the store stays closed until a restart. Clients and the store
-//! therefore get separate budgets, and excess clients are rejected.
+//! its SST files (RocksDB's data files), and after one such failure the store stays closed until a restart.
+//! Clients and the store therefore get separate budgets, and excess clients are rejected.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -19,7 +19,7 @@ pub struct DescriptorBudget {
     pub sst_files: usize,
 }
 
-/// Divides the process's `open_file_limit` among the users of descriptors. [`RESERVED_DESCRIPTORS`] and
+/// Divides the `open_file_limit` descriptors that the process may have open. [`RESERVED_DESCRIPTORS`] and
 /// [`SST_FILES_MIN`] are set aside first. Of the remainder, clients get up to `maxclients`, HTTP connections
 /// get [a quarter as many](http_connections_max) as the clients, and the store gets the rest.
 pub fn divide(open_file_limit: usize, maxclients: usize) -> DescriptorBudget {

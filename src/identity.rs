@@ -1,11 +1,13 @@
-//! The identity of this process: its node ID and incarnation.
+//! The identity of this process: its node ID and its *incarnation*, a number that identifies one start of the
+//! node.
 //!
 //! Both are stored in the data directory, which may be a stale copy. In every handshake, the peer reports the
 //! latest incarnation of this node that it has seen. If the directory has no record of that incarnation,
 //! another process has run as this node since the copy was made. This process then moves to a higher
 //! incarnation, and serves no replica reads until anti-entropy has completed
-//! ([`LocalIdentity::advance_if_stale`]). The peers admit only one process per node ID, which ensures that
-//! the other process has exited (see `fencing` in [`crate::worker::links`]).
+//! ([`LocalIdentity::advance_if_stale`]). The two processes never serve as this node at the same time,
+//! because a peer accepts a new process only once its connections to the previous process with that node ID
+//! have closed (see `fencing` in [`crate::worker::links`]).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -21,8 +23,8 @@ use crate::error::StartupError;
 
 pub(crate) const META_NODE_ID: &str = "node-id";
 pub(crate) const META_INCARNATION: &str = "incarnation";
-/// The metadata key of the node's local copy of the ACL users. Its value is the encoded record of the key
-/// that holds the users.
+/// The metadata key of the node's local copy of the ACL users. The cluster stores the users in one replicated
+/// internal key, and the local copy is the encoded record of that key.
 pub(crate) const META_USERS: &str = "users";
 /// The metadata key that [`detach_from_cluster`] writes. Its value is the name of the new cluster that is
 /// bootstrapped from this data directory.
@@ -65,7 +67,7 @@ impl LocalIdentity {
     }
 
     /// The current incarnation. It increases at every start, and sometimes while the process runs. No two
-    /// processes share one.
+    /// processes have the same incarnation.
     pub fn incarnation(&self) -> u64 {
         self.incarnation.load(Ordering::Acquire)
     }
@@ -84,8 +86,8 @@ impl LocalIdentity {
     }
 
     /// Moves to an incarnation above `other`. The process that ran as `other` may have stored data that this
-    /// directory lacks, so this node serves no replica reads until anti-entropy has completed. Slots that
-    /// have no other replica in `ring` are exempt. May block on disk I/O.
+    /// directory lacks, so this node serves no replica reads until anti-entropy has completed. It keeps
+    /// serving the slots that have no other replica in `ring`. May block on disk I/O.
     pub fn advance_past(&self, store: &Store, other: u64, ring: &Ring) -> Result<(), StorageError> {
         // Mark the slots before recording the incarnation, so that both steps are repeated after a crash
         // between them.
@@ -105,8 +107,9 @@ impl LocalIdentity {
 }
 
 /// Detaches `store`, a copy of a node's data, from its cluster: the store keeps its keys, but loses its
-/// membership and node ID. The node then bootstraps the cluster `name`, alone or with its seeds. Idempotent,
-/// so the node can be restarted with the same flags.
+/// membership and node ID. The node then bootstraps a new cluster called `name`, alone or with its seeds. A
+/// second call with the same `name` does nothing, so the node can be restarted with the same flags, including
+/// `--new-cluster`.
 ///
 /// # Errors
 /// Fails if the store cannot be read or written. The call must then be repeated.

@@ -48,7 +48,7 @@ pub fn set_level(level: LogLevel) {
 ///
 /// A panic means that an invariant is broken. If only the panicking task ended, the locks and queues that it
 /// holds would block other requests while the node still reported itself as healthy. If the whole process
-/// exits, the other replicas take over.
+/// exits instead, the other replicas take over this node's work.
 pub fn abort_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
         let backtrace = Backtrace::capture();
@@ -58,7 +58,8 @@ pub fn abort_on_panic() {
             location = panic.location().map(ToString::to_string),
             cause = panic.payload_as_str(),
             backtrace,
-            "a thread panicked, so the node aborts. This is a bug in Gyre: restart the node, and report this line"
+            "a thread panicked, so the node aborts. This is a bug in Gyre: restart the node, and include \
+             this log line in a bug report"
         );
         std::process::abort();
     }));

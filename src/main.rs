@@ -2,7 +2,8 @@
 
 use std::process::ExitCode;
 
-/// Rust and RocksDB share one allocator.
+/// The Rust code allocates from the same jemalloc as RocksDB does, so that the process has only one
+/// allocator.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

@@ -63,7 +63,8 @@ fn open(address: SocketAddr) -> io::Result<TcpListener> {
 /// Otherwise it is freed.
 const RETAINED_BYTES_MAX: usize = 1 << 20;
 
-/// The write half of a socket, and a count of the bytes of the caller's buffer that were already sent.
+/// Sends a buffer over the write half of a socket, without blocking. The caller owns the buffer, and this
+/// struct remembers how many of its bytes have already been sent.
 pub struct SocketSender {
     write: StreamWriter,
     sent: Cell<usize>,
@@ -112,8 +113,8 @@ impl SocketSender {
         Ok(SendProgress::All)
     }
 
-    /// Discards the sent prefix once it is at least half of the buffer, so that a buffer that never fully
-    /// drains stays bounded.
+    /// Removes the bytes that have already been sent from `out`, once they make up at least half of it.
+    /// Otherwise a buffer that is never sent completely would grow without limit.
     fn drop_sent(&self, out: &mut Vec<u8>) {
         if self.sent.get() * 2 >= out.len() {
             out.drain(..self.sent.get());

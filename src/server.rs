@@ -57,11 +57,13 @@ pub fn serve(config: Config, starts_new_cluster: bool) -> Result<(), String> {
 fn re_execute() -> String {
     let program = std::env::current_exe().unwrap_or_else(|_| "/proc/self/exe".into());
     let error = std::process::Command::new(program).args(std::env::args_os().skip(1)).exec();
-    format!("cannot re-execute the process; restart this node so that it can rejoin empty: {error}")
+    format!(
+        "cannot re-execute the process; restart this node so that it can rejoin with an empty store: {error}"
+    )
 }
 
-/// Runs a node until SIGTERM or SIGINT. With `starts_new_cluster`, the data directory is a copy taken from
-/// another cluster, and the node uses its data to bootstrap a new cluster.
+/// Runs a node until it receives SIGTERM or SIGINT. `starts_new_cluster` means that the data directory is a
+/// copy taken from another cluster, and that the node bootstraps a new cluster with the copied data.
 ///
 /// # Errors
 /// [`StartupError`] if the node cannot start because of its data directory, a port or its settings.
@@ -125,8 +127,8 @@ fn run(mut config: Config, starts_new_cluster: bool) -> Result<ExitReason, Start
         tracing::info!("ignoring SIGHUP");
     }
     node.stopping.store(true, Ordering::Release);
-    // Run the control plane now, so that it sees `stopping` and announces the shutdown to the peers, which
-    // then send no new requests. Requests already received are still answered.
+    // Wake the control plane now, so that it sees `stopping` and announces the shutdown to the peers. They
+    // then send this node no new requests. Requests that the node has already received are still answered.
     node.notify_control(ControlInput::Tick);
     let control = threads.remove(0);
     (1..node.mailboxes.len()).for_each(|index| node.on_worker(index, |worker| worker.request_stop()));
@@ -166,7 +168,8 @@ fn listen_http(config: &Config) -> Result<Vec<TcpListener>, StartupError> {
 }
 
 /// Divides the process's limit on open files between client connections and RocksDB's SST files, and lowers
-/// `maxclients` if it does not fit. Returns the number of SST files that the store may keep open.
+/// `maxclients` if the limit does not allow that many connections. Returns the number of SST files that the
+/// store may keep open.
 fn divide_descriptors(config: &mut Config) -> usize {
     let files = files::raise_limit();
     let files::DescriptorBudget { clients, sst_files } = files::divide(files, config.maxclients);
@@ -192,7 +195,8 @@ fn open_store(config: &Config, sst_files_max: usize) -> Result<Store, StartupErr
         hint_bytes_max: config.max_hint_bytes as u64,
         ..StoreOptions::new(config.dir.join(rejoin::STORE))
     };
-    // An existing directory keeps its permissions.
+    // Create the data directory so that only its owner can access it. If the directory already exists, its
+    // permissions are not changed.
     std::fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)

@@ -102,7 +102,7 @@ impl TlsCredentials {
         let trusted = ("tls-ca-cert-file", config.tls_ca_cert_file.as_path());
         let clients = match config.tls_auth_clients {
             TlsClientAuth::No => WebPkiClientVerifier::no_client_auth(),
-            // No client port uses TLS, only peer connections do, so no CA for client certificates is
+            // Only peer connections use TLS. No client port does, so no CA for client certificates is
             // required.
             _ if config.tls_port == 0 && config.tls_http_port == 0 => WebPkiClientVerifier::no_client_auth(),
             mode => client_verifier(trusted, mode == TlsClientAuth::Optional)?,
@@ -151,14 +151,15 @@ impl TlsFileState {
 
 #[expect(
     deprecated,
-    reason = "the alternative to `ring` offers post-quantum key exchange, but has more build dependencies"
+    reason = "`rustls` deprecates its `ring` provider because it lacks post-quantum key exchange, but the \
+              alternative provider has more build dependencies"
 )]
 fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-/// Advice to append to the message of `error` if the certificate is not X.509 version 3, which is common with
-/// OpenSSL's default options. Empty for other errors.
+/// Advice to append to the message of `error` if the certificate is not X.509 version 3. OpenSSL's default
+/// options often produce a certificate of an older version. Returns an empty string for other errors.
 fn hint(error: &Error) -> &'static str {
     if error.to_string().contains("UnsupportedCertVersion") {
         " (the certificate must be X.509 version 3; pass -extfile to `openssl x509 -req`)"
@@ -207,9 +208,9 @@ fn empty_ca_error((setting, path): CaFile<'_>, source: VerifierBuilderError) -> 
     TlsError::EmptyCa { setting, path: path.into(), source }
 }
 
-/// Accepts any certificate that the trusted CA has signed, regardless of its host name, as Redis does between
-/// nodes. A node's address may change, and the CA only certifies that the holder is a node of the cluster,
-/// not which node it is.
+/// Accepts any certificate that the trusted CA has signed, regardless of the host name in the certificate, as
+/// Redis does between nodes. The name is not checked because a node's address may change, and because the CA
+/// only certifies that the holder is a node of the cluster, not which node it is.
 #[derive(Debug)]
 struct AnyHostNameVerifier(Arc<WebPkiServerVerifier>);
 

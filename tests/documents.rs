@@ -1,6 +1,6 @@
 //! Checks that everything the documentation references exists: linked pages, headings and files, source
 //! paths, and metrics.
-#![allow(clippy::unwrap_used, reason = "a bad checkout fails the test")]
+#![allow(clippy::unwrap_used, reason = "a file that cannot be read should fail the test")]
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -137,7 +137,7 @@ fn metrics(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').filter(|word| word.starts_with("gyre_"))
 }
 
-/// All files below `dir` whose names end in `extension`.
+/// All files in `dir` and its subdirectories whose names end in `extension`.
 fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).unwrap() {
@@ -152,7 +152,8 @@ fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
     found
 }
 
-/// The root of the checkout in which the test runs. The test may have been compiled in a different checkout.
+/// The root of the checkout in which the test runs. The path is looked up at run time if possible, because
+/// the test may have been compiled in a different checkout.
 fn root() -> PathBuf {
     std::env::var_os("CARGO_MANIFEST_DIR").map_or_else(|| env!("CARGO_MANIFEST_DIR").into(), PathBuf::from)
 }

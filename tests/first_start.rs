@@ -9,7 +9,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 #[test]
-fn an_outdated_rust_toolchain_is_reported_first_with_an_install_command() {
+fn an_outdated_rust_toolchain_stops_the_script_with_instructions_for_installing_a_newer_one() {
     let dir = tempfile::tempdir().unwrap();
     let cargo = dir.path().join("cargo");
     fs::write(&cargo, "#!/bin/sh\necho cargo 1.0.0\n").unwrap();

@@ -5,8 +5,8 @@ Each mutant is the source code with one deliberately planted bug, which the unit
 must catch. The simulation (docs/simulation.md) also plants bugs, but only in the simulated environment around
 the cores. To plant a bug inside a core, this script patches a copy of the source tree.
 
-With arguments, the script tests only the bugs whose name contains one of them. It exits with a non-zero
-status if a mutant survives, that is, if no test fails.
+If arguments are given, the script tests only the bugs whose name contains one of the arguments. It exits with
+a non-zero status if a mutant survives, that is, if no test fails.
 """
 
 import os
@@ -33,7 +33,7 @@ BUGS = {
     ],
     ("collections", "write_set::tests::a_pushed_element stream::tests::each"): [
         ("a trim watermark covers another actor's elements", "collections/src/write_set.rs", " && id.halves().1 == self.env.actor", ""),
-        ("a consumer group uses one last-delivered ID for the entries of all primaries", "collections/src/stream/state.rs", "self.last_delivered_id.min(scanned_id)", "self.last_delivered_id"),
+        ("a consumer group uses the same last-delivered ID for a stream's entries, whichever primary added them", "collections/src/stream/state.rs", "self.last_delivered_id.min(scanned_id)", "self.last_delivered_id"),
     ],
     ("cluster", "coordinator::tests::transactions coordinator::tests::recovery coordinator::locks"): [
         ("an intent is not persisted", "cluster/src/coordinator/transaction/participant.rs", "_ => Steps { logs_intent, logs_record, applies_rows },", "_ => Steps { logs_intent: false, logs_record, applies_rows },"),

@@ -3,14 +3,14 @@
 //! - The cores (the sans-I/O code in the directories that [`CORES`] lists) are pure: they receive the time
 //!   and all other inputs from their caller. They use no task, socket, thread, clock, file, environment
 //!   variable or randomness, and print nothing. Their tests are exempt.
-//! - Dependencies between crates point one way, and so do those between the modules within `src/`, `cluster/`
-//!   and `protocol/`.
-//! - Every file starts with a module doc, has at most 600 lines, and contains no marker of
-//!   unfinished work.
+//! - There are no dependency cycles between crates, or between the modules within `src/`, `cluster/` and
+//!   `protocol/`.
+//! - Every Rust file starts with a module doc comment, has at most 600 lines, and contains no marker of
+//!   unfinished work, such as a to-do comment.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
-    reason = "a violation or a bad checkout fails the test"
+    reason = "a panic is the right way to fail these tests"
 )]
 
 use std::collections::BTreeSet;
@@ -86,7 +86,8 @@ const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("tests/simulation", &["gyre-protocol", "tokio", "rand ="]),
 ];
 
-/// The modules of `src/` in dependency order: no module may depend on one in a later row.
+/// The modules of `src/` in dependency order: no module may depend on a module that is listed in a later
+/// inner slice.
 const ORDER: &[&[&str]] = &[
     &["config"],
     &["error", "files", "identity", "logging", "net", "tls"],
@@ -149,7 +150,7 @@ fn cores_are_pure() {
 }
 
 #[test]
-fn crates_depend_in_one_direction() {
+fn no_crate_has_a_forbidden_dependency() {
     for (crate_dir, forbidden) in FORBIDDEN_DEPENDENCIES {
         let manifest = fs::read_to_string(root().join(crate_dir).join("Cargo.toml")).unwrap();
         let dependencies = manifest.split("[dev-dependencies]").next().unwrap();
@@ -165,7 +166,7 @@ fn crates_depend_in_one_direction() {
 }
 
 #[test]
-fn every_file_is_documented_short_and_free_of_work_markers() {
+fn every_file_has_a_module_doc_at_most_600_lines_and_no_to_do_markers() {
     let mut violations = Vec::new();
     for file in SOURCES.iter().flat_map(|dir| rust_files(&root().join(dir))) {
         let name = relative(&file);
@@ -181,7 +182,7 @@ fn every_file_is_documented_short_and_free_of_work_markers() {
 }
 
 #[test]
-fn exceptions_are_still_needed() {
+fn the_listed_exceptions_to_the_rules_are_still_needed() {
     for (name, reason) in LONG_FILES {
         let lines = fs::read_to_string(root().join(name)).unwrap_or_default().lines().count();
         assert!(lines > LINES_MAX, "{name} has {lines} lines: remove it from LONG_FILES ({reason})");
@@ -194,7 +195,9 @@ fn exceptions_are_still_needed() {
 /// A dependency of one top-level module on another, with its source location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Dependency {
+    /// The module that has the dependency.
     dependent: String,
+    /// The module that `dependent` depends on.
     module: String,
     location: String,
 }
@@ -240,22 +243,22 @@ fn crate_references(code: &str) -> Vec<(usize, String)> {
     found
 }
 
-/// The dependencies that lead into a cycle: those that remain after repeatedly removing modules without
-/// dependencies.
+/// The dependencies that are part of a cycle or lead to one. They are found by repeatedly removing every
+/// dependency on a module that has no remaining dependencies itself.
 fn cycles(mut remaining: Vec<Dependency>) -> Vec<Dependency> {
     loop {
         let before = remaining.len();
         let dependents: BTreeSet<String> =
-            remaining.iter().map(|remaining| remaining.dependent.clone()).collect();
-        remaining.retain(|remaining| dependents.contains(&remaining.module));
+            remaining.iter().map(|dependency| dependency.dependent.clone()).collect();
+        remaining.retain(|dependency| dependents.contains(&dependency.module));
         if remaining.len() == before {
             return remaining;
         }
     }
 }
 
-/// Violations of core purity, as line number and message. Comments, strings and tests must already be removed
-/// from `code`.
+/// The places where `code` breaks the rule that cores are pure, each as a line number and a message.
+/// Comments, strings and tests must already be removed from `code`.
 fn impurities(code: &str) -> Vec<(usize, String)> {
     let mut found = Vec::new();
     for (line, text) in code.lines().enumerate() {
@@ -273,7 +276,7 @@ fn impurities(code: &str) -> Vec<(usize, String)> {
     found
 }
 
-/// Violations of the file rules, as line number and message.
+/// The violations of the rules that apply to every file, each as a line number and a message.
 fn file_violations(text: &str, may_be_long: bool) -> Vec<(usize, String)> {
     let mut found = Vec::new();
     if !text.starts_with("//!") {
@@ -398,7 +401,8 @@ fn without_tests(code: &str) -> String {
     out + rest
 }
 
-/// The end of the first item in `code`: its `;`, or the brace that matches its first opening brace.
+/// The byte offset just after the first item in `code`. An item ends with a `;`, or with the brace that
+/// matches its first opening brace.
 fn item_end(code: &str) -> usize {
     let mut depth = 0;
     for (at, c) in code.char_indices() {
@@ -504,7 +508,7 @@ mod rule_tests {
     }
 
     #[test]
-    fn comments_strings_and_longer_names_are_not_violations() {
+    fn forbidden_names_are_ignored_inside_comments_strings_and_longer_identifiers() {
         assert!(
             impure_lines("// tokio\n/* Instant::now() */ let random_tokio = \"tokio \\\" rand::random\";")
                 .is_empty()

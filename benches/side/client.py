@@ -33,7 +33,10 @@ def send_and_expect(connection, payload, expected):
 
 
 def repeat(port, clients, count, make_request, expected):
-    """Sends `count` requests, each built by `make_request`, over `clients` concurrent connections. Returns requests per second."""
+    """Sends `count` requests over `clients` concurrent connections, and returns the requests per second.
+
+    `make_request` builds each request. Raises an error unless every reply is exactly `expected`.
+    """
     selector, remaining = selectors.DefaultSelector(), count
     connections = [connect(port) for _ in range(clients)]
     received = dict.fromkeys(connections, b"")
@@ -80,7 +83,7 @@ class Subscribers:
             connection.close()
 
     def listen(self):
-        """Reads from all connections until stopped."""
+        """Reads from all connections until `is_stopped` is set."""
         selector = selectors.DefaultSelector()
         for connection in self.connections:
             selector.register(connection, selectors.EVENT_READ)

@@ -11,7 +11,9 @@ from . import ycsb
 
 CLIENTS = 50
 RUN_TIMEOUT_SECONDS = 600
-IDLE_SECONDS_MAX = 20.0
+# `wait_idle` waits at most `IDLE_WAIT_SECONDS_MAX`. Processes count as idle once they use less than
+# `IDLE_CPU_FRACTION` of one core during an interval of `IDLE_SAMPLE_SECONDS`.
+IDLE_WAIT_SECONDS_MAX = 20.0
 IDLE_SAMPLE_SECONDS = 0.03
 IDLE_CPU_FRACTION = 0.15
 
@@ -50,9 +52,9 @@ def status(path):
 def wait_idle(pids):
     """Waits until `pids` use little CPU, so that background work from one test does not distort the next.
 
-    Returns after IDLE_SECONDS_MAX even if they are still busy.
+    Returns after `IDLE_WAIT_SECONDS_MAX` even if the processes are still busy.
     """
-    deadline = time.monotonic() + IDLE_SECONDS_MAX
+    deadline = time.monotonic() + IDLE_WAIT_SECONDS_MAX
     while time.monotonic() < deadline:
         before = cpu_seconds(pids)
         time.sleep(IDLE_SAMPLE_SECONDS)
@@ -61,15 +63,19 @@ def wait_idle(pids):
 
 
 # The last list index that each LRANGE test reads. (`lrange_500` reads 450 elements, as in older versions of
-# redis-benchmark.) redis-benchmark's built-in LRANGE tests first push one element per request, which would
-# change the list in every run, so we send plain LRANGE commands instead.
+# redis-benchmark.) The benchmarks send plain LRANGE commands instead of using redis-benchmark's built-in
+# LRANGE tests. A built-in test starts by pushing as many elements as it will send requests, so the list would
+# grow with every run.
 LRANGE_LAST_INDEXES = {"lrange_100": 99, "lrange_300": 299, "lrange_500": 449, "lrange_600": 599}
 # For a test whose requests are expensive, the number of requests is divided by the value given here.
 REQUEST_DIVISORS = dict.fromkeys(LRANGE_LAST_INDEXES, 15) | dict.fromkeys(ycsb.WORKLOADS, 2) | {"mset": 5}
 
 
 def run(port, pids, test, pipeline, requests, keys, value_bytes, flags=()):
-    """Runs one redis-benchmark test, and returns its results and the servers' resource use. With `keys` = 0 it uses a single key."""
+    """Runs one redis-benchmark test, and returns its results and the servers' resource use.
+
+    The test chooses randomly among `keys` keys, or uses a single key if `keys` is 0.
+    """
     name = test.split()[0]
     requests //= REQUEST_DIVISORS.get(name, 1)
     if name in ycsb.WORKLOADS:
@@ -81,8 +87,10 @@ def run(port, pids, test, pipeline, requests, keys, value_bytes, flags=()):
 def run_workload(port, pids, requests, pipeline, workload):
     """Runs a YCSB workload, with one concurrent redis-benchmark process for each of its commands.
 
-    Each command's throughput and costs are scaled by its share of the requests, to give an estimate for the
-    whole workload. Returns the lowest estimate of the throughput, and the highest latencies and costs.
+    Each process sends only its command's share of the requests, so its throughput and its costs (the servers'
+    CPU time and context switches per million requests) are scaled by that share to estimate those of the
+    whole workload. Of these estimates, the function returns the lowest throughput and the highest costs. It
+    also returns the highest latencies of any command.
     """
     def run_command(share, command):
         args = ["-P", str(pipeline), *command]
@@ -118,6 +126,9 @@ def benchmark(port, pids, requests, keys, args, clients=CLIENTS):
 
 
 def parse_csv(text):
-    """Returns the last row of redis-benchmark's CSV output, which belongs to the requested test."""
+    """Returns the last row of redis-benchmark's CSV output, or None if the output has no rows.
+
+    The last row is the result of the requested test. Any earlier rows are from steps that prepare the test.
+    """
     lines = [line for line in text.splitlines() if line.startswith('"')]
     return next(reversed(list(csv.DictReader(lines))), None)

@@ -1,5 +1,7 @@
-// An open-loop load generator: it sends requests at a fixed rate without waiting for replies. Latency is measured from a request's scheduled
-// send time, so server stalls count in full. This avoids coordinated omission (Tene, "How NOT to Measure Latency").
+// An open-loop load generator: it sends requests at a fixed rate without waiting for replies. Latency is
+// measured from a request's scheduled send time, so a server pause counts toward the latency of every request
+// that was scheduled during the pause. This avoids coordinated omission, the error of a client that stops
+// measuring while the server is slow (Tene, "How NOT to Measure Latency").
 //
 //   paced RATE REQUESTS KEYS REQUEST PORT...
 //
@@ -22,14 +24,15 @@
 #include <time.h>
 #include <unistd.h>
 
-// `TIMER` identifies the timer in epoll events, in which a client is identified by its index. `TICK_NS` is
-// the interval of the timer. `DIGITS` is the length of `__rand_int__`, and of the number that replaces it.
+// An epoll event identifies its source by a number: either the index of a client, or `TIMER` for the timer.
+// `TICK_NS` is the interval of the timer. `DIGITS` is the length of `__rand_int__`, and of the number that
+// replaces it.
 enum { CLIENTS = 48, TIMER = CLIENTS, TICK_NS = 200000, DIGITS = 12 };
 
 static struct client {
   int socket;
-  long awaited;  // Sequence number of the oldest request without a reply.
-  long lines;    // Number of lines still expected for that reply. Each array or bulk header adds to it.
+  long awaited;  // Sequence number of this client's oldest request that has no reply yet.
+  long lines;    // Number of lines still expected in that reply. Grows with each array or bulk header.
   size_t column; // Number of bytes of the current line that are stored in `line`.
   char line[80];
 } clients[CLIENTS];

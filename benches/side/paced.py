@@ -35,7 +35,11 @@ def build_client():
 
 
 def run(ports, pids, test, rate, seconds, keys):
-    """Sends `rate` requests per second, spread over `ports`. Returns latency percentiles, and the CPU time of `pids` per request."""
+    """Sends the command of `test` for `seconds` seconds, at `rate` requests per second, spread over `ports`.
+
+    Each request chooses randomly among `keys` keys or elements. Returns latency percentiles, and the CPU time
+    that the processes `pids` used per request.
+    """
     requests, request = round(rate * seconds), client.request(*COMMANDS[test].split()).decode()
     command = [os.path.join(build_client().name, "paced"), *map(str, (round(rate), requests, keys, request, *ports))]
     before = measure.cpu_seconds(pids)

@@ -12,8 +12,8 @@ COLORS = ("#8a8f98", "#555a63", "#2f6fb3", "#d9822b", "#5a9e6f", "#9a5fb4", "#b8
 def summarize(rounds, systems, cases):
     """Returns one entry for each system and case. A case is a pair of a test and a pipeline depth.
 
-    An entry has the medians over all rounds, and a "ratio": its throughput divided by that of the faster
-    reference server (Redis or Valkey).
+    `rounds` holds the results of all runs. An entry has the medians of those results, and a "ratio": the
+    system's throughput divided by that of the faster of the two reference servers, Redis and Valkey.
     """
     summary = []
     for test, pipeline in cases:
@@ -32,8 +32,14 @@ def summarize(rounds, systems, cases):
 
 
 def table(summary, titles, peaks):
-    """Formats the summary as a plain-text table."""
-    head = ["test", "P", "system", "op/s", "min–max", "ratio", "p50 ms", "p99 ms", "CPU s/M", "switches/M"]
+    """Formats the summary as a plain-text table.
+
+    `titles` maps each system to its display name, and `peaks` maps it to its peak memory use in bytes.
+    """
+    head = [
+        "test", "pipeline", "system", "op/s", "min–max op/s", "ratio to Redis/Valkey", "p50 ms", "p99 ms",
+        "CPU s per 1M ops", "context switches per 1M ops",
+    ]  # fmt: skip
     rows = [head]
     for entry in summary:
         ratio = "" if entry["ratio"] is None else f"{entry['ratio']:.2f}"
@@ -51,7 +57,7 @@ def table(summary, titles, peaks):
     ]
     lines.insert(1, "  ".join("-" * width for width in widths))
     lines.append("")
-    lines += [f"peak memory  {titles[name]}: {peak / 2**20:,.0f} MiB" for name, peak in peaks.items()]
+    lines += [f"peak memory of {titles[name]}: {peak / 2**20:,.0f} MiB" for name, peak in peaks.items()]
     return "\n".join(line.rstrip() for line in lines)
 
 
@@ -72,7 +78,7 @@ def markdown(rows):
 def chart(summary, titles, subtitle):
     """Renders throughput by case and system as an SVG bar chart.
 
-    A bar is labeled with its ratio to the faster reference server, unless it belongs to a reference server.
+    Each bar, except those of Redis and Valkey, is labeled with the ratio that `summarize` has computed.
     """
     cases = list(dict.fromkeys((entry["test"], entry["pipeline"]) for entry in summary))
     systems = list(dict.fromkeys(entry["system"] for entry in summary))
@@ -91,7 +97,7 @@ def chart(summary, titles, subtitle):
         base = top + panel_height * number + height + 40
         entries = [entry for entry in summary if entry["pipeline"] == pipeline]
         highest = max(entry["rps"] for entry in entries)
-        parts.append(svg_text(12, base - height - 14, f"P={pipeline}", 13, "bold"))
+        parts.append(svg_text(12, base - height - 14, f"pipeline depth {pipeline}", 13, "bold"))
         for step in range(5):
             y = base - height * step / 4
             parts.append(f'<path d="M{left - 6} {y:.1f}H{width - 14}" stroke="#ddd"/>')

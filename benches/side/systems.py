@@ -24,7 +24,8 @@ BATCH_KEYS = 500
 LOAD_TIMEOUT_SECONDS = 120.0
 
 
-# redis-benchmark's default tests, and the YCSB workloads. The LRANGE tests come before the pops, which empty the list.
+# redis-benchmark's default tests, and the YCSB workloads. The LRANGE tests come before the LPOP and RPOP
+# tests, which empty the list.
 TESTS = (
     "ping_inline", "ping_mbulk", "set", "get", "incr", "lpush", "rpush", "lrange_100", "lrange_300", "lrange_500",
     "lrange_600", "lpop", "rpop", "sadd", "hset", "spop", "zadd", "zpopmin", "mset", *ycsb.WORKLOADS,
@@ -36,11 +37,13 @@ RANDOMIZED_TESTS = ("set", "get", "incr", "sadd", "hset", "zadd", "mset")
 class Redis:
     """redis-server in its usual durable configuration: an append-only file that is synced every second."""
 
+    # The tests that are run on this system.
     tests = TESTS
+    # Additional options for redis-benchmark.
     client_flags = ()
     name, title = "redis", "Redis"
     program = "redis-server"
-    # The conda-forge package to install, for servers that do not come from Debian.
+    # The conda-forge package that provides the server, or None if the server is installed from Debian.
     package = None
     flags = ("--save", "", "--appendonly", "yes", "--appendfsync", "everysec")
 
@@ -92,14 +95,14 @@ class Kvrocks(Redis):
     It gets the same cache sizes as the Gyre configuration `Large` below. Its write-ahead log is not synced.
     """
 
-    name, title = "kvrocks", "Kvrocks, data 10 x caches"
+    name, title = "kvrocks", "Kvrocks, data set 10 times the cache size"
     program, package = "kvrocks", "kvrocks=2.14.0"
     flags = ("--workers", "2", "--rocksdb.block_cache_size", "16", "--rocksdb.write_buffer_size", "8", "--rocksdb.compression", "lz4")
     tests = ("set", "get")
 
 
 class Gyre:
-    """A Gyre cluster; clients talk to its first node. `flags` are given to every node."""
+    """A Gyre cluster. Clients connect to its first node. Every node is started with `flags`."""
 
     tests = TESTS
     client_flags = ()
@@ -130,7 +133,7 @@ class Gyre:
 
 
 class One(Gyre):
-    """A single node with replication factor 1 and an automatically chosen number of workers."""
+    """A single node with replication factor (RF) 1 and an automatically chosen number of workers."""
 
     name, title = "one", "Gyre, 1 node, RF 1"
     flags = ("--replication-factor", "1", "--workers", "0")
@@ -155,7 +158,7 @@ class Tls(One):
 class Small(One):
     """A single node whose memory is limited to less than 1.5 times what Redis needs for a million keys."""
 
-    name, title = "small", "Gyre, 1 node, memory 360mb"
+    name, title = "small", "Gyre, 1 node, memory limit 360mb"
     flags = (*One.flags, "--memory", "360mb")
     tests = ("set", "get")
 
@@ -163,13 +166,13 @@ class Small(One):
 class Large(One):
     """A single node whose data set, at the default of a million keys, is ten times as large as its caches."""
 
-    name, title = "large", "Gyre, 1 node, data 10 x caches"
+    name, title = "large", "Gyre, 1 node, data set 10 times the cache size"
     flags = (*One.flags, "--row-cache-size", "8mb", "--block-cache-size", "8mb", "--memtable-size", "8mb")
     tests = ("set", "get")
 
 
 class Three(Gyre):
-    """Three local nodes with replication factor 3, at QUORUM (the default level).
+    """Three local nodes with replication factor (RF) 3, at the default consistency level, QUORUM.
 
     Each node has only one worker, because the three nodes share the CPU cores of one machine. In production,
     each node would have its own machine.
@@ -181,9 +184,10 @@ class Three(Gyre):
 
 
 SYSTEMS = {system.name: system for system in (Redis, Valkey, Kvrocks, One, Tls, Small, Large, Three)}
-# Valkey and Kvrocks are measured by default only if they are installed, or micromamba can install them.
+# Valkey and Kvrocks are measured by default only if they are already installed, or if the package manager
+# micromamba is available to install them.
 AVAILABLE_OPTIONAL_SERVERS = [kind.name for kind in (Valkey, Kvrocks) if shutil.which("micromamba") or shutil.which(kind.program)]
-# The reference servers. Throughput ratios are relative to the faster of them.
+# The reference servers. Throughput ratios are relative to the fastest of them.
 REFERENCES = ("redis", "valkey") if "valkey" in AVAILABLE_OPTIONAL_SERVERS else ("redis",)
 DEFAULT_SYSTEMS = ("redis", *AVAILABLE_OPTIONAL_SERVERS, "one", "tls", "small", "large", "three")
 

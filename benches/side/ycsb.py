@@ -1,8 +1,8 @@
 """The workloads of YCSB, the Yahoo! Cloud Serving Benchmark (Cooper et al., 2010).
 
 The commands are those that YCSB's Redis binding sends. A YCSB record is a hash with ten fields of 100 bytes
-each. An insert is an HMSET of the record plus a ZADD to an index. A read is an HGETALL, and an update is an
-HMSET of one field.
+each. An insert is an HMSET of the record plus a ZADD of its key to an index. A read is an HGETALL, and an
+update is an HMSET of one field.
 
 Because redis-benchmark is the client, there are two differences from YCSB: keys are chosen from a uniform
 distribution instead of a Zipfian one, and each command of a workload is sent over its own connections.
@@ -22,8 +22,8 @@ WORKLOADS = {
     "ycsb_b": [(0.95, READ), (0.05, UPDATE)],
     "ycsb_c": [(1.0, READ)],
 }
-"""For each workload, a list of (share, command). The share is the command's fraction of the workload's
-requests, and also of its connections.
+"""For each workload, a list of (share, command). The share is the fraction of the workload's requests that
+use the command, and also the fraction of the workload's connections that send it.
 """
 
 

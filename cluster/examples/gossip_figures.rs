@@ -3,8 +3,9 @@
 //! `cargo run --release -p gyre-cluster --example gossip_figures -- NODES [MEASUREMENT…]` prints the results
 //! of the named measurements. By default it runs all of them except `threshold`.
 //!
-//! - `loss`: the traffic, and the number of *false suspicions* (live nodes that are marked as down), at
-//!   several rates of message loss. `loss:PERCENT:SECONDS` measures one loss rate for the given duration.
+//! - `loss`: the amount of gossip traffic, and the number of *false suspicions* (cases in which a node marks
+//!   a live peer as down), at several rates of message loss. `loss:PERCENT:SECONDS` measures one loss rate
+//!   for the given duration.
 //! - `spread`: how long a change to one node's state takes to reach the other nodes.
 //! - `crash`: how long the other nodes take to detect a crash.
 //! - `threshold`: false suspicions and crash detection times for several thresholds of the failure detector.
@@ -19,7 +20,7 @@
 )]
 
 #[path = "../tests/gossip/world.rs"]
-#[allow(dead_code, reason = "shared with tests that use all of it")]
+#[allow(dead_code, reason = "the gossip tests use the parts of this module that the example does not")]
 mod world;
 
 use std::time::Instant;
@@ -39,9 +40,10 @@ struct Scenario {
     loss_percents: Vec<u64>,
     /// Run time at each loss rate, in seconds.
     loss_s: u64,
-    /// Run time without message loss after the last loss rate, in seconds. It lets the failure detectors'
-    /// mean heartbeat intervals return to normal.
-    settle_s: u64,
+    /// Run time without message loss after the last loss rate, in seconds. Message loss raises the mean
+    /// interval between heartbeats that each failure detector has observed, and this time lets that mean
+    /// return to normal before the next measurement.
+    recovery_s: u64,
     /// Number of state changes whose propagation is measured in each cluster.
     changes: usize,
     /// Time allowed for each change to reach all nodes, in seconds.
@@ -68,7 +70,7 @@ impl Scenario {
             warmup_s: if is_large { 30 } else { 150 },
             loss_percents: loss_percents.to_vec(),
             loss_s,
-            settle_s: if is_large { 0 } else { 150 },
+            recovery_s: if is_large { 0 } else { 150 },
             changes: if is_large { 2 } else { 10 },
             change_s: if is_large { 10 } else { 20 },
             crashes: if nodes > 200 { 10 } else { 1 },
@@ -109,11 +111,11 @@ fn main() {
     {
         (scenario.loss_percents, scenario.loss_s) = (vec![percent], seconds);
     }
-    println!("{nodes} nodes, seeds 1..={}", scenario.clusters);
+    println!("{nodes} nodes, random seeds 1 to {}", scenario.clusters);
     let mut world = scenario.warmed_up_world(1, GossipSettings::default());
     println!("({:.0} s of real time to warm up)", started.elapsed().as_secs_f64());
     if is_selected("spread") {
-        spread(&scenario, &mut world);
+        measure_spread(&scenario, &mut world);
     }
     if is_selected("loss") {
         measure_loss(&scenario, &mut world);
@@ -141,22 +143,23 @@ fn measure_loss(scenario: &Scenario, world: &mut World) {
         let per_s = |bytes: u64| bytes / scenario.loss_s;
         let false_suspicions = world.verdicts.iter().filter(|verdict| !verdict.is_up).count();
         println!(
-            "loss {percent} %, {} s: {false_suspicions} false suspicions; bytes per node per second {} (busiest node {}), \
-             longest message {}; {:.1} us of CPU per node per second",
+            "{percent} % message loss for {} s: {false_suspicions} false suspicions; \
+             {} bytes sent per node per second ({} by the busiest node), longest message {} bytes; \
+             {:.1} µs of CPU per node per second",
             scenario.loss_s,
             per_s(sum / scenario.nodes as u64),
             per_s(busiest),
             world.longest_message_bytes,
             real_s * 1e6 / (scenario.loss_s as f64 * scenario.nodes as f64),
         );
-        println!("  current phi values of the sampled nodes: {}", summarize(phi_values(world)));
+        println!("  phi values at the end, on a sample of the nodes: {}", summarize(phi_values(world)));
     }
     world.loss_per_mille = 0;
-    world.run_for(scenario.settle_s * 1_000);
+    world.run_for(scenario.recovery_s * 1_000);
 }
 
-/// The phi values (the failure detector's levels of suspicion) that a sample of the nodes currently have for
-/// their peers.
+/// Returns the current phi values of a sample of the nodes. A node has one phi value for each peer, which
+/// says how strongly its failure detector suspects that the peer is down.
 fn phi_values(world: &World) -> Vec<f64> {
     let step = (world.count() / 100).max(1);
     let observers = (0..world.count()).step_by(step);
@@ -169,7 +172,7 @@ fn phi_values(world: &World) -> Vec<f64> {
 
 /// Measures the number of gossip rounds needed for a state change to reach all nodes, without message loss. A
 /// round takes one second.
-fn spread(scenario: &Scenario, first: &mut World) {
+fn measure_spread(scenario: &Scenario, first: &mut World) {
     let (mut to_half, mut to_all) = (Vec::new(), Vec::new());
     scenario.for_each_cluster(first, |world| {
         for _ in 0..scenario.changes {
@@ -186,7 +189,7 @@ fn spread(scenario: &Scenario, first: &mut World) {
     println!("rounds until a change reaches all nodes: {}", summarize(to_all));
 }
 
-/// Measures the seconds until all nodes have detected a crash, without message loss.
+/// Measures how many seconds each surviving node takes to detect a crash, without message loss.
 fn measure_crash_detection(scenario: &Scenario, first: &mut World) {
     let (mut detected, mut missed) = (Vec::new(), 0);
     scenario.for_each_cluster(first, |world| {
@@ -194,11 +197,12 @@ fn measure_crash_detection(scenario: &Scenario, first: &mut World) {
         detected.extend(times);
         missed += undetected;
     });
-    println!("seconds to detect a crash, per observer: {}; {missed} undetected", summarize(detected));
+    println!("seconds until a surviving node detects a crash: {}", summarize(detected));
+    println!("cases in which a surviving node did not detect a crash: {missed}");
 }
 
 /// Crashes some nodes. Returns the detection time in seconds for each pair of survivor and crashed node, and
-/// the number of pairs with no detection.
+/// the number of pairs in which the survivor did not detect the crash.
 fn crash_and_observe(scenario: &Scenario, world: &mut World) -> (Vec<f64>, usize) {
     world.run_for_random_offset();
     let mut dead = Vec::new();
@@ -221,7 +225,8 @@ fn crash_and_observe(scenario: &Scenario, world: &mut World) -> (Vec<f64>, usize
     (times, missed)
 }
 
-/// Compares phi thresholds by false suspicions under message loss and by crash detection time.
+/// Compares several values of the phi threshold, above which the failure detector marks a peer as down. For
+/// each value, counts the false suspicions under message loss, and measures how long crash detection takes.
 fn compare_thresholds(scenario: &Scenario) {
     for phi_threshold in [1.0, 2.0, 3.0, 4.0, 5.0, 8.0, 12.0] {
         let settings = GossipSettings { phi_threshold, ..GossipSettings::default() };
@@ -246,7 +251,8 @@ fn compare_thresholds(scenario: &Scenario) {
             times.extend(down_verdicts.map(|verdict| (verdict.at_us - crashed_us) as f64 / 1e6));
         }
         println!(
-            "threshold {phi_threshold}: false suspicions in {} s at {:?} % loss {counts:?}; crash detection {}",
+            "threshold {phi_threshold}: {counts:?} false suspicions in {} s at {:?} % message loss; \
+             seconds to detect a crash: {}",
             scenario.loss_s,
             scenario.loss_percents,
             summarize(times)

@@ -1,10 +1,10 @@
-//! Measures the bytes and rows that an anti-entropy session transfers between two nodes of a million keys
-//! each, using real stores and the real `Repair` state machine, but no network.
+//! Measures the bytes and rows that an anti-entropy session transfers between two nodes that hold a million
+//! keys each. The program uses real stores and the real `Repair` state machine, but no network.
 //!
 //! The measurements validate a cost model, which is then extrapolated to a billion keys. One of the
-//! measurements puts the million keys into only sixteen slots. It serves as a sample of a node with a billion
-//! keys in all 16,384 slots, because the number of keys per slot is about the same. `docs/performance.md`
-//! shows the results.
+//! measurements puts the million keys into only sixteen slots. A node with a billion keys in all 16,384 slots
+//! has about the same number of keys per slot, so these sixteen slots serve as a sample of such a node.
+//! `docs/performance.md` shows the results.
 //!
 //!     cargo run --release -p gyre-cluster --example repair_figures [KEYS]
 #![allow(
@@ -33,7 +33,8 @@ const SLOTS: f64 = 16_384.0;
 /// Number of slots that serve as a sample of a node with a billion keys. [`sampled_key`] derives a four-bit
 /// hash tag for each key, which gives this many slots.
 const SAMPLE_SLOTS: u64 = 16;
-/// Maximum relative error of the model.
+/// Maximum relative error of the model's prediction. If 1,000 or more keys differ, a larger error makes the
+/// program panic.
 const MODEL_ERROR_MAX: f64 = 0.15;
 /// Overhead of each message: the frame header and the message type.
 const FRAME_BYTES: u64 = 15;
@@ -50,10 +51,12 @@ struct Cost {
     bytes: u64,
     messages: u64,
     rows: u64,
+    /// Number of keys that were compared one by one, because the digests of their ranges differed.
     keys_listed: u64,
     elapsed: Duration,
 }
 
+/// Two replicas of the same keys. The node at index 0 has the ID 1, and the node at index 1 has the ID 2.
 struct NodePair {
     nodes: [Node; 2],
     clock: u64,
@@ -83,9 +86,10 @@ impl NodePair {
         pair
     }
 
-    fn put(&mut self, node: usize, numbers: impl Iterator<Item = u64>, clock: u64) {
+    /// Writes the keys with the given `numbers` to the node at index `node`, with the timestamp `time_ms`.
+    fn put(&mut self, node: usize, numbers: impl Iterator<Item = u64>, time_ms: u64) {
         let store = &self.nodes[node].store;
-        let (mut batch, version) = (store.batch(), Version { hlc: Hlc::from_millis(clock), node: 1 });
+        let (mut batch, version) = (store.batch(), Version { hlc: Hlc::from_millis(time_ms), node: 1 });
         for number in numbers {
             let name = (self.key)(number);
             let key = KeyRef::new(0, name.as_bytes());
@@ -199,8 +203,8 @@ fn predicted_bytes(
     differing_keys: f64,
     SessionShape { portions, mut keys_per_range }: SessionShape,
 ) -> f64 {
-    // Three messages per portion: the request for its digest, the reply, and the notification that the
-    // portion is verified.
+    // Three messages per portion: the request for the portion's digest, the reply, and the notification that
+    // the portion is verified.
     let mut bytes = portions * (13.0 + 36.0 + 23.0 + 3.0 * FRAME_BYTES as f64);
     let differing_fraction = differing_keys / keys;
     let difference_probability = |keys: f64| 1.0 - (1.0 - differing_fraction).powf(keys);
@@ -213,8 +217,8 @@ fn predicted_bytes(
         bytes += ranges * (7.0 + subranges * (8.0 + count_bytes));
         keys_per_range /= subranges;
     }
-    // For each small range that differs, the peer lists its keys: the differing key, plus the average number
-    // of keys in a range.
+    // For each small range that differs, the peer lists the keys in that range. On average, such a range
+    // holds `keys_per_range` keys in addition to the key that differs.
     bytes += keys / keys_per_range
         * difference_probability(keys_per_range)
         * (5.0 + 2.0 + 32.0 * (keys_per_range + 1.0));
@@ -235,14 +239,15 @@ fn format_bytes(bytes: f64) -> String {
 
 fn main() {
     let keys: u64 = env::args().nth(1).map_or(1_000_000, |text| text.parse().unwrap());
-    println!("{keys} keys on all slots");
+    println!("{keys} keys in all slots");
     measure(keys, key, &SlotSet::all(), shape(keys as f64));
     println!("\n{keys} keys in {SAMPLE_SLOTS} slots");
-    // The slots are not adjacent, so each is a separate range. The number of portions is left at zero here:
-    // `measure` derives it from the number of messages in the first session.
+    // The sampled slots are not adjacent, so each of them is compared as a separate range. The number of
+    // portions is left at zero here, because `measure` derives it from the number of messages in the first
+    // session: no keys differ in that session, so it sends exactly three messages per portion.
     let sample = SessionShape { portions: 0.0, keys_per_range: keys as f64 / SAMPLE_SLOTS as f64 };
     measure(keys, sampled_key, &sampled_slots(), sample);
-    println!("\n| differing keys of 1,000,000,000 | predicted bytes | per differing row |");
+    println!("\n| differing keys out of 1,000,000,000 | predicted bytes | bytes per differing key |");
     println!("|---|---|---|");
     for differing_fraction in [0.0, 1e-5, 1e-3, 0.1] {
         let (keys, differing_keys) = (1e9, 1e9 * differing_fraction);
@@ -252,13 +257,16 @@ fn main() {
     }
 }
 
+/// Runs four sessions over `slots`, with an increasing number of differing keys. Prints the cost of each
+/// session next to the number of bytes that the model predicts.
 fn measure(keys: u64, key: fn(u64) -> String, slots: &SlotSet, mut shape: SessionShape) {
     let mut pair = NodePair::new(keys, key);
     let started = Instant::now();
     assert_eq!(pair.digests()[0], pair.digests()[1]);
-    println!("hashing took {:.1} s for both nodes", started.elapsed().as_secs_f64());
+    println!("computing the digests of both nodes took {:.1} s", started.elapsed().as_secs_f64());
     println!(
-        "| differing keys of {keys} | bytes | messages | keys listed | rows sent | rows per differing key | model | s |"
+        "| differing keys out of {keys} | bytes | messages | keys compared one by one | rows sent \
+         | rows per differing key | predicted bytes (error) | seconds |"
     );
     println!("|---|---|---|---|---|---|---|---|");
     for (round, per_million) in [0u64, 10, 1_000, 100_000].into_iter().enumerate() {

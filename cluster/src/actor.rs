@@ -1,17 +1,17 @@
 //! The actor ID under which a process writes its counter and sibling cells.
 //!
 //! Each new row of such a cell is computed from the cell's previous row. A node must therefore keep every
-//! record that has a cell of its current actor, even if the node is not a replica of that key. A record that
-//! is kept outside its replicas delays tombstone GC. To be able to delete the record, the node *rotates* its
-//! actor ID, that is, switches to a new ID without restarting. Later writes then start new cells, so the
-//! record is no longer needed.
+//! record that contains a cell written under the node's current actor ID, even if the node is not a replica
+//! of that record's key. However, a record that stays on a node that is not one of its replicas delays
+//! tombstone GC. To be able to delete such a record, the node *rotates* its actor ID, that is, switches to a
+//! new ID without restarting. Later writes then start new cells, so they no longer need the old record.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use gyre_storage::{ACTOR_ROTATION, Record};
 
-/// The current actor ID of a process. Clones share it.
+/// The current actor ID of a process. All clones of an `Actor` share the same ID.
 #[derive(Clone, Debug)]
 pub struct Actor(Arc<AtomicU64>);
 
@@ -22,8 +22,11 @@ impl Actor {
         Actor(Arc::new(AtomicU64::new(first)))
     }
 
-    /// The ID for the next row. Call it after reading the record that the row is computed from. An ID
-    /// obtained earlier might have been rotated in the meantime, and the record with that ID's cell deleted.
+    /// The actor ID under which to write the next row.
+    ///
+    /// Call this method only after reading the record that the row is computed from. If the ID were obtained
+    /// before the read, the node could rotate the ID and delete the record in between. The new row would then
+    /// be written to the old ID's cell without building on that cell's previous row.
     #[must_use]
     pub fn current(&self) -> u64 {
         self.0.load(Ordering::SeqCst)
@@ -42,11 +45,12 @@ impl Actor {
     }
 }
 
-/// Whether `record` has a cell of an actor for which `is_own` returns true. That is either a counter cell
-/// that no `SET` or `DEL` has superseded, or an entry in the version vector of the record's siblings.
+/// Whether `record` has a cell of an actor whose ID satisfies `is_own`. A counter cell counts only if no
+/// `SET` or `DEL` has superseded it. A sibling cell counts if its actor appears in the version vector of the
+/// record's siblings.
 ///
-/// A sibling cell counts even if another cell supersedes it, because its actor's next row is still computed
-/// from it.
+/// A sibling cell thus counts even if another cell supersedes it, because the actor's next row is still
+/// computed from the superseded cell.
 #[must_use]
 pub fn has_own_cell(record: &Record, is_own: impl Fn(u64) -> bool) -> bool {
     let has_counter = record.counters().any(|cell| is_own(cell.actor) && cell.base >= record.base());

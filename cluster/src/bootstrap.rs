@@ -2,54 +2,57 @@
 //!
 //! A node without seeds forms a single-node cluster. A node with a persisted topology already belongs to a
 //! cluster and never bootstraps. A node without a persisted topology is *fresh*. A fresh node with seeds is
-//! either admitted to the cluster of a reachable node, or forms a new cluster together with the other fresh
-//! nodes:
+//! admitted to an existing cluster if it can reach a member of one. Otherwise it forms a new cluster together
+//! with the other fresh nodes:
 //!
 //! 1. Fresh nodes periodically exchange their [`BootstrapStatus`]. From the statuses each node computes its
-//!    *required nodes*: itself, its seeds, their seeds, and so on (its *transitive seeds*). No cluster forms
-//!    while any required node is unresponsive or reports an unreachable seed. All other fresh nodes that the
-//!    node can reach are its *optional nodes*.
-//! 2. Once all required nodes have been present for a while, the one with the lowest ID proposes a cluster,
-//!    provided that it is itself a transitive seed of all the others. This *proposer* starts an *attempt*: it
-//!    asks the required and the optional nodes for a [`Promise`] not to form any other cluster.
+//!    *required nodes*: the node itself and its *transitive seeds*, which are its seeds, their seeds, and so
+//!    on. No cluster forms while any required node is unresponsive or reports an unreachable seed. All other
+//!    fresh nodes that the node can reach are its *optional nodes*.
+//! 2. Once all required nodes are reachable and that set has been unchanged for a while, the one with the
+//!    lowest ID proposes a cluster, provided that it is itself a transitive seed of all the others. This
+//!    *proposer* starts an *attempt*: it asks the required and the optional nodes for a [`Promise`] not to
+//!    form any other cluster.
 //! 3. A node gives its promise to only one attempt at a time, and persists the promise before replying. The
 //!    promise is released only when the proposer reports that the attempt has ended
 //!    ([`BootstrapStatus::aborted_attempts`]), when the proposer has restarted and is still fresh (its status
-//!    then has a higher incarnation number), or when the node finds an existing cluster.
+//!    then has a higher incarnation number), or when the node that gave the promise finds an existing
+//!    cluster.
 //! 4. When all required nodes have promised, and the optional nodes have promised or timed out, the proposer
 //!    persists the topology. That write is the commit point that creates the cluster. The proposer then sends
-//!    the topology to all nodes that promised. If one of them misses that message and keeps sending statuses,
-//!    any member replies with the topology.
+//!    the topology to all nodes that promised. A node that misses that message keeps sending statuses, and
+//!    any member that receives such a status replies with the topology.
 //!
 //! This is two-phase commit (Gray 1978) with presumed abort (Mohan and Lindsay 1983): the proposer forgets
 //! its undecided attempts when it restarts. The protocol blocks if the proposer goes down after it has
-//! received promises and before it has announced the outcome. That causes no additional delay: the proposer
-//! is a transitive seed of every required node, and a node may not form a cluster anyway while one of its
-//! transitive seeds is unreachable.
+//! received promises and before it has announced the outcome. The required nodes would have to wait for the
+//! proposer in any case: the proposer is a transitive seed of each of them, and a node may not form a cluster
+//! while one of its transitive seeds is unreachable.
 //!
 //! # Why only one cluster forms
 //! A cluster forms only with the promises of all of its proposer's required nodes. If two proposers have a
-//! required node in common, they cannot both succeed, because that node promises only one of them. Any two
-//! proposers have such a node in common if every two seed lists overlap, or if there is a node that all other
-//! nodes have as a transitive seed. This is the case, for example, if all nodes use the same seed list, or if
-//! the seeds form a chain or a cycle. Seed lists may change across restarts, provided that this condition
-//! holds for the old and new lists together.
+//! required node in common, they cannot both succeed, because that node gives its promise to only one of
+//! them. Any two proposers have such a node in common if every pair of seed lists overlaps, or if one node is
+//! a transitive seed of all the others. This condition holds, for example, if all nodes use the same seed
+//! list, or if the seeds form a chain or a cycle. Seed lists may change across restarts, provided that the
+//! condition still holds when some nodes use their old lists and others use their new ones.
 //!
 //! No protocol can do without such a condition: if each of two groups of nodes lists only its own nodes as
 //! seeds, the group that starts first cannot know that the other exists. For the same reason, a node whose
 //! only seed is itself forms a second cluster after losing its disk, unless a member of the first cluster
-//! reaches it in time. Operators should therefore configure more than one seed.
+//! connects to it before the second cluster has formed. Operators should therefore configure more than one
+//! seed.
 //!
 //! # Rejoining after disk loss
 //! A node that lost its disk returns under its old ID if the operator has configured that ID. A member sends
-//! it the topology, which lists the node as an owner although its disk is empty. The node reclaims its
-//! membership with an incarnation number higher than the one in the topology ([`Topology::admit`]), and
-//! [`BootstrapEffect::Join`] then reports that its disk was lost. A node that returns under a different ID is
-//! simply a new node.
+//! the node the topology. The node sees that it is listed as an owner although its disk is empty, and
+//! concludes that it has lost its data. The node reclaims its membership with an incarnation number higher
+//! than the one in the topology ([`Topology::admit`]), and [`BootstrapEffect::Join`] then reports the loss of
+//! the disk. A node that returns under a different ID is simply a new node.
 //!
 //! If a proposer and its disk are lost permanently, a promise to that proposer stays binding until the
-//! operator removes the promising node's data directory, which holds nothing else yet. The promising node
-//! logs which proposer it is waiting for ([`WaitReason::Promise`]).
+//! operator removes the data directory of the node that gave the promise. That directory holds no data yet.
+//! Meanwhile, the node logs which proposer it is waiting for ([`WaitReason::Promise`]).
 
 mod admission;
 mod api;
@@ -73,7 +76,8 @@ use crate::topology::{Endpoint, Member, MemberState, Topology};
 
 /// Interval at which statuses and unanswered proposals are resent, in milliseconds.
 pub const STATUS_INTERVAL_MS: u64 = 250;
-/// Minimum interval between two statuses, in milliseconds. It applies when there is a change to report.
+/// Minimum interval between two statuses, in milliseconds. A node that has a change to report waits only this
+/// long, instead of [`STATUS_INTERVAL_MS`].
 const STATUS_INTERVAL_MS_MIN: u64 = 20;
 /// How long a node counts as reachable after its last status, in milliseconds.
 pub const REACHABLE_MS: u64 = 2_000;
@@ -83,6 +87,7 @@ pub const REACHABLE_MS: u64 = 2_000;
 pub struct Bootstrap {
     options: BootstrapOptions,
     seeds: Vec<SeedView>,
+    /// The latest status of each of the other fresh nodes.
     view: View,
     /// The promise that binds this node.
     promise: Option<Promise>,
@@ -91,9 +96,10 @@ pub struct Bootstrap {
     attempts: u64,
     /// The earliest time at which the next attempt may start.
     retry_at: MonoMicros,
-    /// Optional nodes that replied that they had promised another proposer. Each is left out of new attempts
-    /// until the given time.
+    /// Optional nodes that have replied that they are bound by a promise to another proposer. Each is left
+    /// out of new attempts until the given time.
     skipped_until: BTreeMap<NodeId, MonoMicros>,
+    /// Tracks how long the sets of required and optional nodes have been unchanged.
     settling: Settling,
     /// Sequence number of the last status that this node sent.
     seq: u64,
@@ -101,12 +107,12 @@ pub struct Bootstrap {
     /// Whether the last status sent is out of date.
     is_status_stale: bool,
     is_done: bool,
-    /// Whether the node has lost its disk and is reclaiming its membership under the new incarnation number
-    /// that has been stored in `options.member`.
+    /// Whether the node has lost its disk and is reclaiming its membership. If so, `options.member` holds the
+    /// new incarnation number that the node has requested.
     is_rejoining: bool,
     /// Makes this node propose even if it does not have the lowest ID. The simulation uses this to create
-    /// competing proposers, because nodes that all have each other's statuses would always agree on a single
-    /// proposer.
+    /// competing proposers, which would otherwise be rare: once all nodes have each other's statuses, they
+    /// agree on a single proposer.
     #[cfg(test)]
     is_competing_proposer: bool,
 }
@@ -244,7 +250,7 @@ impl Bootstrap {
         effects.push(BootstrapEffect::Send { to, message: BootstrapMessage::Admit { member } });
     }
 
-    /// Handles the topology of an existing cluster, joining it if it lists this node.
+    /// Handles the topology of an existing cluster. This node joins that cluster if the topology lists it.
     fn handle_topology(
         &mut self,
         now: MonoMicros,
@@ -275,9 +281,9 @@ impl Bootstrap {
         }
     }
 
-    /// Handles disk loss: `topology` lists this node as an owner of data, but the disk has no record of that.
-    /// The node requests readmission under a higher incarnation, and joins once the topology shows that
-    /// incarnation.
+    /// Handles disk loss: `topology` lists this node as an owner, but the node's disk holds neither a
+    /// topology nor a promise to form that cluster. The node requests readmission under a higher incarnation
+    /// number, and joins once the topology shows that number.
     fn handle_disk_loss(
         &mut self,
         now: MonoMicros,
@@ -381,7 +387,7 @@ impl Bootstrap {
         self.view.required_nodes(now, self.options.member.id, &self.seeds, self.options.replication_factor)
     }
 
-    /// The reachable fresh nodes that are not required, but are also invited to the new cluster.
+    /// The reachable fresh nodes that are invited to the new cluster although they are not required.
     fn optional_nodes(&self, now: MonoMicros, required_nodes: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         self.view
             .recent_statuses(now)

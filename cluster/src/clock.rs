@@ -1,21 +1,21 @@
 //! The hybrid logical clock (HLC): one per node, shared by its workers.
 //!
-//! Follows Kulkarni, Demirbas, Madappa, Avva and Leone, "Logical Physical Clocks and Consistent Snapshots in
-//! Globally Distributed Databases" (2014), section 3.3, in the packed form of section 6: 48 bits of physical
-//! time and a 16-bit counter compare as one integer. This implementation differs from the paper in three
-//! ways:
+//! The algorithm is that of Kulkarni, Demirbas, Madappa, Avva and Leone, "Logical Physical Clocks and
+//! Consistent Snapshots in Globally Distributed Databases" (2014), section 3.3. Timestamps have the compact
+//! form of section 6: 48 bits of physical time and a 16-bit counter are packed into one integer, and are
+//! compared as that integer. This implementation differs from the paper in three ways:
 //!
 //! - The counter does not start at zero, but at a value proportional to the elapsed fraction of the current
 //!   millisecond, so two nodes rarely produce equal timestamps.
-//! - A new timestamp is the greater of the previous timestamp plus one and the physical time, computed on the
-//!   packed integer, so a full counter carries into the milliseconds instead of overflowing.
+//! - A new timestamp is `max(previous timestamp + 1, physical time)`. This is computed on the packed integer,
+//!   so a counter that has reached its maximum carries into the milliseconds instead of overflowing.
 //! - A remote timestamp too far ahead of the local physical time is rejected (as section 6 also proposes), so
 //!   one wrong clock cannot drag the cluster into the future.
 //!
 //! The physical time in a timestamp is the *cluster time*: this node's system clock, as corrected by [clock
 //! agreement](agreement) among the members. The cluster time is stored as an offset from the monotonic clock,
-//! so reading it does not read the system clock. In this file, parameters named `wall` hold the cluster time,
-//! whereas `wall_us` holds the uncorrected system clock.
+//! so it can be determined without reading the system clock. In a [`Now`], the field `wall` holds this
+//! cluster time, not the uncorrected system clock.
 
 pub mod agreement;
 mod sample;
@@ -27,11 +27,12 @@ use gyre_storage::{Hlc, UnixMillis, Version};
 use crate::message::ClockReading;
 use crate::time::{MonoMicros, Now};
 
-/// Default limit on how far a remote clock may be ahead of this node's cluster time, in milliseconds.
+/// The default of the *allowed drift*: how far a remote clock may be ahead of this node's cluster time, in
+/// milliseconds.
 pub const CLOCK_DRIFT_MS_MAX: u64 = 500;
 
 /// A remote clock is too far ahead of this node's cluster time. The caller must reject the message that
-/// carried it.
+/// carried the remote timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the sender's clock is {ahead_ms} ms ahead of ours, more than {allowed_ms} ms")]
 pub struct ClockDrift {
@@ -83,8 +84,8 @@ impl HybridClock {
         Now { mono, wall: UnixMillis(self.time_us(mono) / 1_000) }
     }
 
-    /// The reply to a peer's clock probe at `mono`. `wall_us` is the uncorrected system clock, in
-    /// microseconds since the Unix epoch.
+    /// The reply to a peer that asks for a reading of this node's clock at the monotonic time `mono`.
+    /// `wall_us` is the uncorrected system clock, in microseconds since the Unix epoch.
     pub fn reading(&self, mono: MonoMicros, wall_us: u64) -> ClockReading {
         ClockReading { wall_us, agreed_time_us: self.is_trusted().then(|| self.time_us(mono)) }
     }
@@ -99,8 +100,8 @@ impl HybridClock {
     }
 
     /// Whether the cluster time is *trusted*, that is, may be used for timestamps. A starting node does not
-    /// trust its time until it has compared its clock with its peers' clocks, and its coordinators start no
-    /// operation until then. A new `HybridClock` is trusted until [`HybridClock::set_trusted`] changes that.
+    /// trust its time until it has compared its clock with its peers' clocks, and it coordinates no requests
+    /// until then. A new `HybridClock` is trusted until [`HybridClock::set_trusted`] changes that.
     pub fn is_trusted(&self) -> bool {
         self.is_trusted.load(Ordering::Relaxed)
     }
@@ -113,25 +114,27 @@ impl HybridClock {
     /// Records the HLC value that a majority of members has reached. While that value is ahead of the cluster
     /// time, remote timestamps are checked for drift against that value instead of the cluster time.
     ///
-    /// The value is ahead if the system clocks of a majority were once set too far forward, because an HLC
-    /// never goes back. Checking against the cluster time would then reject the messages of most members, and
-    /// the cluster could not work.
+    /// That happens if the system clocks of a majority were set too far forward and have since been
+    /// corrected: the cluster time goes back, but the members' HLCs never do. Checking against the cluster
+    /// time would then reject the messages of most members, and the cluster could not work.
     pub fn set_majority_hlc(&self, majority: Hlc) {
         self.majority_ms.store(majority.millis(), Ordering::Relaxed);
     }
 
-    /// Generates a timestamp for an event at `wall`. It is greater than every timestamp previously generated
-    /// or observed on any thread, and never behind `wall`. The clock must be
+    /// Generates a timestamp for an event at `cluster_time`. The timestamp is greater than every timestamp
+    /// previously generated or observed on any thread, and never behind `cluster_time`. The clock must be
     /// [trusted](HybridClock::is_trusted).
     ///
     /// # Panics
-    /// In the year 10889, when 48 bits of milliseconds are exhausted: a timestamp must never repeat.
-    pub fn stamp(&self, wall: UnixMillis) -> Hlc {
-        self.stamp_at_least(Hlc::from_millis(wall.0))
+    /// In the year 10889, when the milliseconds no longer fit in 48 bits. Wrapping around is not an option,
+    /// because a timestamp must never repeat.
+    pub fn stamp(&self, cluster_time: UnixMillis) -> Hlc {
+        self.stamp_at_least(Hlc::from_millis(cluster_time.0))
     }
 
-    /// Like [`stamp`](HybridClock::stamp), but with microsecond precision if `now` comes from [this
-    /// clock](HybridClock::at). The counter holds the fraction of the millisecond.
+    /// Like [`stamp`](HybridClock::stamp), but with microsecond precision if `now` was obtained from this
+    /// clock's method [`at`](HybridClock::at). The timestamp's counter then holds the fraction of the
+    /// millisecond.
     ///
     /// Timestamps from two nodes are thus in the same order as the events that they record, unless the events
     /// are closer together than the clock skew.
@@ -161,8 +164,8 @@ impl HybridClock {
         }
     }
 
-    /// Generates a version with the node ID `node` that is greater than `seen`. Use it for a row that is
-    /// computed from a read, where `seen` is the newest version that was read.
+    /// Generates a version that has the node ID `node` and is greater than `seen`. Use this method for a row
+    /// that is computed from a read, where `seen` is the newest version that was read.
     ///
     /// If `seen` is so far in the future that the clock rejects it, the result has the timestamp of `seen`
     /// plus one, and the clock is not advanced to that timestamp.
@@ -181,14 +184,14 @@ impl HybridClock {
     /// this clock has already passed is never rejected, since it changes nothing.
     ///
     /// # Errors
-    /// [`ClockDrift`] if `remote` is too far ahead of `wall`. The clock is then unchanged.
-    pub fn observe(&self, remote: Hlc, wall: UnixMillis) -> Result<(), ClockDrift> {
+    /// [`ClockDrift`] if `remote` is too far ahead of `cluster_time`. The clock is then unchanged.
+    pub fn observe(&self, remote: Hlc, cluster_time: UnixMillis) -> Result<(), ClockDrift> {
         if remote <= self.now() {
             return Ok(());
         }
-        let reference_ms = wall.0.max(self.majority_ms.load(Ordering::Relaxed));
+        let reference_ms = cluster_time.0.max(self.majority_ms.load(Ordering::Relaxed));
         if remote.millis().saturating_sub(reference_ms) > self.drift_ms_max {
-            let ahead_ms = remote.millis().saturating_sub(wall.0);
+            let ahead_ms = remote.millis().saturating_sub(cluster_time.0);
             return Err(ClockDrift { ahead_ms, allowed_ms: self.drift_ms_max });
         }
         self.raise_to(remote);
@@ -196,12 +199,13 @@ impl HybridClock {
     }
 
     /// Returns a value that is greater than every timestamp generated or observed so far, and less than every
-    /// timestamp generated later. Callers use it to record when they read something.
+    /// timestamp generated later. A caller uses such a *mark* to tell later whether a timestamp was generated
+    /// before or after this call, for example before or after the caller read some data.
     ///
-    /// If the cluster time is trusted, the result is an ordinary timestamp. Otherwise `wall` is ignored, and
-    /// the result is the latest timestamp plus one.
-    pub fn mark(&self, wall: UnixMillis) -> Hlc {
-        self.advance(if self.is_trusted() { Hlc::from_millis(wall.0) } else { Hlc::ZERO })
+    /// If the cluster time is trusted, the result is an ordinary timestamp. Otherwise `cluster_time` is
+    /// ignored, and the result is the latest timestamp plus one.
+    pub fn mark(&self, cluster_time: UnixMillis) -> Hlc {
+        self.advance(if self.is_trusted() { Hlc::from_millis(cluster_time.0) } else { Hlc::ZERO })
     }
 
     /// The latest timestamp generated or observed, without advancing the clock. Outgoing messages carry it.
@@ -217,10 +221,10 @@ impl HybridClock {
         self.last.fetch_max(minimum.0, Ordering::AcqRel);
     }
 
-    /// How far the HLC is ahead of `wall`, in milliseconds. If that exceeds the allowed drift, peers reject
-    /// this node's messages.
-    pub fn ahead_ms(&self, wall: UnixMillis) -> u64 {
-        self.now().millis().saturating_sub(wall.0)
+    /// How far the HLC is ahead of `cluster_time`, in milliseconds. If the result exceeds the allowed drift,
+    /// peers reject this node's messages.
+    pub fn ahead_ms(&self, cluster_time: UnixMillis) -> u64 {
+        self.now().millis().saturating_sub(cluster_time.0)
     }
 }
 
@@ -234,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timestamps_follow_the_wall_clock_and_count_within_a_millisecond() {
+    fn timestamps_follow_the_cluster_time_and_a_counter_orders_those_of_the_same_millisecond() {
         let clock = HybridClock::default();
         assert_eq!(clock.stamp(UnixMillis(7)), Hlc(7 << 16));
         assert_eq!(clock.stamp(UnixMillis(7)), Hlc((7 << 16) + 1));
@@ -255,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_counter_carries_into_the_milliseconds() {
+    fn a_counter_at_its_maximum_carries_into_the_milliseconds() {
         let clock = HybridClock::default();
         clock.raise_to(Hlc((3 << 16) | 0xffff));
         assert_eq!(clock.stamp(UnixMillis(3)), Hlc(4 << 16));
@@ -277,14 +281,14 @@ mod tests {
 
     #[test]
     fn drift_is_measured_from_the_majority_hlc_and_past_timestamps_are_accepted() {
-        let (clock, wall) = (HybridClock::new(500), UnixMillis(1_000));
+        let (clock, cluster_time) = (HybridClock::new(500), UnixMillis(1_000));
         clock.set_majority_hlc(Hlc::from_millis(9_000));
-        assert!(clock.observe(Hlc::from_millis(9_501), wall).is_err());
-        assert_eq!(clock.observe(Hlc::from_millis(9_500), wall), Ok(()));
+        assert!(clock.observe(Hlc::from_millis(9_501), cluster_time).is_err());
+        assert_eq!(clock.observe(Hlc::from_millis(9_500), cluster_time), Ok(()));
         clock.set_majority_hlc(Hlc::ZERO);
-        assert!(clock.observe(Hlc::from_millis(9_501), wall).is_err());
+        assert!(clock.observe(Hlc::from_millis(9_501), cluster_time).is_err());
         assert_eq!(
-            clock.observe(Hlc::from_millis(9_400), wall),
+            clock.observe(Hlc::from_millis(9_400), cluster_time),
             Ok(()),
             "a past timestamp does not advance the clock"
         );
@@ -292,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn an_untrusted_wall_clock_does_not_advance_the_hlc() {
+    fn a_mark_ignores_the_cluster_time_while_that_time_is_not_trusted() {
         let (clock, hour) = (HybridClock::default(), UnixMillis(3_600_000));
         clock.raise_to(Hlc::from_millis(1_000));
         clock.set_trusted(false);
@@ -304,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn timestamps_do_not_regress_when_the_wall_clock_is_set_back() {
+    fn timestamps_do_not_go_backward_when_the_system_clock_is_set_back() {
         let clock = HybridClock::default();
         clock.raise_to(Hlc::from_millis(9_000));
         assert!(clock.stamp(UnixMillis(10)) > Hlc::from_millis(9_000));
@@ -336,17 +340,17 @@ mod tests {
 
     #[derive(Clone, Copy, Debug)]
     enum Step {
-        Stamp { wall: u64 },
-        Observe { remote: u64, wall: u64 },
-        Raise { mark: u64 },
+        Stamp { cluster_time: u64 },
+        Observe { remote: u64, cluster_time: u64 },
+        Raise { minimum: u64 },
     }
 
     fn step() -> impl Strategy<Value = Step> {
         let ms = 0u64..2_000;
         prop_oneof![
-            ms.clone().prop_map(|wall| Step::Stamp { wall }),
-            (0u64..2_000 << 16, ms).prop_map(|(remote, wall)| Step::Observe { remote, wall }),
-            (0u64..2_000 << 16).prop_map(|mark| Step::Raise { mark }),
+            ms.clone().prop_map(|cluster_time| Step::Stamp { cluster_time }),
+            (0u64..2_000 << 16, ms).prop_map(|(remote, cluster_time)| Step::Observe { remote, cluster_time }),
+            (0u64..2_000 << 16).prop_map(|minimum| Step::Raise { minimum }),
         ]
     }
 
@@ -357,20 +361,21 @@ mod tests {
             let mut greatest = None;
             for step in steps {
                 match step {
-                    Step::Stamp { wall } => {
-                        let stamp = clock.stamp(UnixMillis(wall));
-                        prop_assert!(Some(stamp) > greatest && stamp >= Hlc::from_millis(wall));
+                    Step::Stamp { cluster_time } => {
+                        let stamp = clock.stamp(UnixMillis(cluster_time));
+                        prop_assert!(Some(stamp) > greatest && stamp >= Hlc::from_millis(cluster_time));
                         greatest = Some(stamp);
                     }
-                    Step::Observe { remote, wall } => {
+                    Step::Observe { remote, cluster_time } => {
                         let is_in_the_past = Some(Hlc(remote)) <= greatest;
-                        let is_accepted = clock.observe(Hlc(remote), UnixMillis(wall)).is_ok();
-                        prop_assert_eq!(is_accepted, is_in_the_past || Hlc(remote).millis() <= wall + 500);
+                        let is_accepted = clock.observe(Hlc(remote), UnixMillis(cluster_time)).is_ok();
+                        let is_within_allowed_drift = Hlc(remote).millis() <= cluster_time + 500;
+                        prop_assert_eq!(is_accepted, is_in_the_past || is_within_allowed_drift);
                         greatest = if is_accepted { greatest.max(Some(Hlc(remote))) } else { greatest };
                     }
-                    Step::Raise { mark } => {
-                        clock.raise_to(Hlc(mark));
-                        greatest = greatest.max(Some(Hlc(mark)));
+                    Step::Raise { minimum } => {
+                        clock.raise_to(Hlc(minimum));
+                        greatest = greatest.max(Some(Hlc(minimum)));
                     }
                 }
                 prop_assert_eq!(clock.now(), greatest.unwrap_or(Hlc::ZERO));

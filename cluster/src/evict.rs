@@ -3,12 +3,14 @@
 //! Eviction runs in *rounds*. A round starts periodically, and sooner if so many bytes have been written
 //! since the last round that the data may exceed the limit. The round first measures the total size of all
 //! keys, including their values. If that size exceeds 90% of the limit, the round then samples keys: it
-//! advances a cursor around the ring, reads one page of keys per *step*, and evicts the fifth of each page
-//! that the eviction policy ranks lowest (the *victims*). Keys are stored in hash order, so a page is a
-//! random sample. This is Redis's method (`evict.c`, `maxmemory-samples 5`) with larger samples.
+//! advances a cursor around the ring, reads one page of keys per *step*, and evicts the 20% of each page that
+//! the eviction policy ranks lowest (the *victims*). Keys are stored in hash order, so a page is a random
+//! sample. This is Redis's method (`evict.c`, `maxmemory-samples 5`) with larger samples.
 //!
-//! A node evicts only keys for which it is the primary, and only its share of the excess; the other replicas
-//! do the same. An eviction is a deletion on all replicas. Unlike in Redis, writes never wait for eviction.
+//! A node evicts only keys for which it is the primary, and an eviction deletes the key on all replicas. A
+//! node therefore frees only its share of its excess data, in proportion to the size of those keys. The rest
+//! is freed by the primaries of the other keys that it stores. Unlike in Redis, writes never wait for
+//! eviction.
 //!
 //! This is a state machine. The shell calls [`step`](Evictor::step), reads the requested page from the store,
 //! passes the result to [`on_measured`](Evictor::on_measured), and reports the deleted victims to
@@ -24,14 +26,14 @@ use crate::time::{MonoMicros, Now};
 const SAMPLES_PER_VICTIM: u64 = 5;
 /// A round evicts until `limit / HEADROOM_DIVISOR` bytes are free.
 const HEADROOM_DIVISOR: u64 = 10;
-/// Writes trigger a round only after `limit / WRITE_TRIGGER_DIVISOR` bytes have been written, however close
-/// the data is to the limit.
+/// Writes trigger an early round only once `limit / WRITE_TRIGGER_DIVISOR` bytes have been written since the
+/// start of the last round, even if less space than that was left below the limit.
 const WRITE_TRIGGER_DIVISOR: u64 = 32;
-/// Number of keys that one step reads, which takes a few milliseconds.
+/// Number of keys that one step reads. Reading that many takes a few milliseconds.
 const STEP_KEYS: usize = 4_096;
 /// Unless writes trigger a round earlier, the pause after a round is this multiple of the round's duration.
 const PAUSE_FACTOR: u32 = 200;
-/// Replaces [`PAUSE_FACTOR`] after a round that found the data to exceed the limit.
+/// Used instead of [`PAUSE_FACTOR`] if the round found that the data exceeded the limit.
 const PAUSE_FACTOR_ABOVE_LIMIT: u32 = 5;
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
@@ -103,8 +105,9 @@ impl EvictionPolicy {
         Some(match order {
             EvictionOrder::Lru => (0, sample.used_at.0),
             EvictionOrder::Lfu => (sample.reads, sample.used_at.0),
-            // The pseudorandom rank is a Fibonacci hash of the version. With a hash of the key name, a key
-            // that is written again after its eviction would always be among the first to be evicted again.
+            // The pseudorandom rank is a Fibonacci hash of the version. If it were a hash of the key name, a
+            // key would always have the same rank, so a key that is evicted and then recreated would again be
+            // among the first to be evicted.
             EvictionOrder::Random => (0, sample.version.hlc.0.wrapping_mul(0x9e37_79b9_7f4a_7c15)),
             EvictionOrder::Ttl => (0, sample.expiry?.0),
         })
@@ -128,14 +131,14 @@ pub struct DataLimit {
 pub struct EvictionStatus {
     /// Size of this node's keys at the last measurement, in bytes; 0 without a limit.
     pub bytes: u64,
-    /// Keys that this node has evicted, from all of their replicas, since it started.
+    /// Number of keys that this node has evicted since it started. Each was deleted on all of its replicas.
     pub evicted: u64,
     /// Whether the total size of the keys that the policy cannot evict exceeds the limit. If so, clients may
     /// not add data.
     pub is_over_limit: bool,
 }
 
-/// Keeps one node within its limit. See the [module](self).
+/// Keeps the size of one node's data within the limit. See the [module documentation](self).
 #[derive(Debug, Default)]
 pub struct Evictor {
     limit: DataLimit,
@@ -146,7 +149,8 @@ pub struct Evictor {
     cursor: u64,
     /// The total number of bytes that the store had written when the last round started.
     written_at_round_start: u64,
-    /// Estimated data size after the last round, assuming that the other replicas evict their share.
+    /// Estimated size of this node's data after the last round, assuming that the other nodes also evict
+    /// their shares.
     remaining_bytes: u64,
     /// When the next round starts, unless writes trigger it earlier; `None` means immediately.
     next_round_at: Option<MonoMicros>,
@@ -163,9 +167,9 @@ struct Round {
     measure_cursor: Option<u64>,
     /// Total size of the keys measured so far.
     bytes: u64,
-    /// The part of `bytes` that is in `primary_slots`.
+    /// The part of `bytes` that belongs to keys in `primary_slots`.
     primary_bytes: u64,
-    /// The part of `bytes` that is in keys without an expiry.
+    /// The part of `bytes` that belongs to keys without an expiry.
     persistent_bytes: u64,
     /// How far the sampling cursor has advanced in this round, counted in 32-bit prefixes of ring positions.
     /// A full pass around the ring is [`PREFIX_END`] prefixes.
@@ -307,8 +311,8 @@ impl Round {
         samples.sort_by_key(|sample| limit.policy.rank(sample));
         let default_quota =
             samples.iter().map(|sample| sample.bytes).sum::<u64>().div_ceil(SAMPLES_PER_VICTIM);
-        // Evict more than the default quota of this page if that is necessary to free this node's share in
-        // one pass around the ring.
+        // Evict more than `default_quota` bytes from this page if, at that rate, one pass around the ring
+        // would not free this node's share.
         let freed_target = bytes_to_free.min(
             self.freed_bytes + default_quota.max(scale(bytes_to_free, sampled_bytes, self.primary_bytes)),
         );
@@ -317,12 +321,13 @@ impl Round {
             self.freed_bytes += if is_evicted { sample.bytes } else { 0 };
             is_evicted
         });
-        // A large victim may free more than is needed. Keep every victim without which enough is still freed.
+        // A large victim may free more than is needed. In that case, spare each victim whose eviction is not
+        // necessary to reach `bytes_to_free`.
         samples.reverse();
         samples.retain(|sample| {
-            let is_kept = self.freed_bytes - sample.bytes >= bytes_to_free;
-            self.freed_bytes -= if is_kept { sample.bytes } else { 0 };
-            !is_kept
+            let is_spared = self.freed_bytes - sample.bytes >= bytes_to_free;
+            self.freed_bytes -= if is_spared { sample.bytes } else { 0 };
+            !is_spared
         });
         samples
     }

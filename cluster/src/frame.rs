@@ -1,7 +1,7 @@
 //! Message framing on peer connections.
 //!
 //! ```text
-//! length after the header: u32 | kind: u8 | flags: u8 | sender's hybrid clock: u64 | payload
+//! length after the header: u32 | kind: u8 | flags: u8 | sender's hybrid logical clock: u64 | payload
 //! ```
 //! All integers are little-endian. A message of up to [`FRAME_BYTES_MAX`] bytes is a single frame, and is
 //! decoded in the read buffer without being copied. A larger message is split into chunks, each a frame with
@@ -13,8 +13,9 @@
 //! `stream` identifies the message to which the chunk belongs. Chunks of several messages may interleave with
 //! each other and with single-frame messages, so that a 512 MB value causes no head-of-line blocking. A
 //! chunked message is *open* from its first chunk until its last. The receiver limits the number of open
-//! messages, and the sum of their announced sizes. The largest open message is not counted in that sum. The
-//! sender observes the same limits ([`FrameWriter::begin`]), so only a faulty or hostile peer exceeds them.
+//! messages, and the sum of the sizes that their first chunks announce. The largest open message is not
+//! counted in that sum, so a single message may exceed the limit on the sum. The sender observes the same
+//! limits ([`FrameWriter::begin`]), so only a faulty or hostile peer exceeds them.
 //!
 //! `kind` is the type of the [message](crate::message). This module does not interpret it.
 
@@ -28,9 +29,9 @@ pub const FRAME_HEADER_BYTES: usize = 14;
 pub const FRAME_BYTES_MAX: usize = 256 * 1024;
 /// Maximum size of one message. No client request is larger.
 pub const MESSAGE_BYTES_MAX: usize = u32::MAX as usize;
-/// Maximum number of open chunked messages per link and direction.
+/// Maximum number of open chunked messages in each direction of a link.
 pub const CHUNK_STREAMS_MAX: usize = 4;
-/// Maximum total size of the open chunked messages, excluding the largest, per link and direction.
+/// Maximum total size of the open chunked messages, excluding the largest, in each direction of a link.
 pub const CONCURRENT_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// Once `1 / PREALLOCATE_DIVISOR` of a chunked message has arrived, a buffer of its full size is allocated.
@@ -40,7 +41,7 @@ const PREALLOCATE_DIVISOR: usize = 8;
 const CHUNK: u8 = 1;
 const FIRST: u8 = 2;
 const LAST: u8 = 4;
-/// Size of the `stream` and `total` fields of a first chunk.
+/// Combined size of the two fields that begin a first chunk: the stream number and the total message size.
 const CHUNK_HEADER_BYTES: usize = 12;
 
 /// The limits for one direction of a link. Both ends must use the same values.
@@ -109,8 +110,8 @@ pub struct FrameWriter {
     open: Vec<usize>,
 }
 
-/// An outgoing chunked message, written by repeated calls to [`FrameWriter::write_chunk`]. Its body may be
-/// shared with other links.
+/// An outgoing chunked message, written by repeated calls to [`FrameWriter::write_chunk`]. The buffer that
+/// holds its body may be shared with messages on other links.
 #[derive(Debug)]
 pub struct ChunkedMessage<B> {
     kind: u8,
@@ -246,7 +247,8 @@ pub struct IncomingMessage<'a> {
 /// The result of [`Reassembler::next`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reassembled<'a> {
-    /// Number of input bytes consumed, whether or not they completed a message.
+    /// Number of input bytes consumed. It can be positive even if `message` is `None`, because chunks are
+    /// consumed as they arrive.
     pub consumed: usize,
     /// The message, or `None` if the bytes after `consumed` are an unfinished frame.
     pub message: Option<IncomingMessage<'a>>,
@@ -256,7 +258,7 @@ pub struct Reassembled<'a> {
 }
 
 /// Decodes messages from a read buffer. A single-frame message borrows from that buffer, whereas the chunks
-/// of a larger message are copied into a buffer of its own.
+/// of a larger message are copied into a separate buffer.
 #[derive(Debug, Default)]
 pub struct Reassembler {
     limits: FrameLimits,

@@ -2,22 +2,23 @@
 //!
 //! ```text
 //! dialer → acceptor   HELLO      identity, supported protocol versions, nonce
-//! dialer ← acceptor   CHALLENGE  chosen version, last incarnation seen of the dialer, identity, nonce
-//! dialer → acceptor   PROOF      last incarnation seen of the acceptor,
+//! dialer ← acceptor   CHALLENGE  chosen version, the dialer's last known incarnation, identity, nonce
+//! dialer → acceptor   PROOF      the acceptor's last known incarnation,
 //!                                HMAC-SHA256(secret, label ‖ 1 ‖ transcript)
 //! dialer ← acceptor   WELCOME    HMAC-SHA256(secret, label ‖ 2 ‖ transcript)
 //!                  or TAKEN      HMAC-SHA256(secret, label ‖ 3 ‖ transcript): the dialer's ID is in use
 //!                  or REFUSED    no payload: the dialer's proof is wrong
 //! ```
-//! The *dialer* is the side that opens the connection, and the *acceptor* is the side that accepts it.
+//! The *dialer* is the side that opens the connection, and the *acceptor* is the side that accepts it. `‖` is
+//! concatenation, `label` is a fixed string, and the number after it identifies the sender's role.
 //!
 //! This is mutual challenge-response authentication as in ISO/IEC 9798-4 (three passes with a keyed check
 //! value). Each proof (HMAC) covers the sender's role, so an attacker cannot reflect a proof back to its
 //! sender. It also covers the transcript of all earlier messages, so nonces, IDs, names and version ranges
 //! cannot be altered in transit. The dialer proves first, so an attacker that merely connects to the port
-//! gets no material for guessing the secret. Proofs are compared in constant time (by the `hmac` crate).
-//! Without a secret, the proof uses the empty key and proves nothing. In that case, servers listen on
-//! loopback only, or rely on TLS certificates.
+//! gets no material for guessing the secret. Proofs are compared in constant time (by the `hmac` crate). If
+//! no secret is configured, the HMAC key is empty and the proof is worthless. In that case, a node either
+//! listens only on the loopback interface or authenticates its peers by their TLS certificates.
 //!
 //! The handshake authenticates the endpoints but does not encrypt the connection. For encryption, run it over
 //! TLS.
@@ -26,13 +27,13 @@
 //! computes its own proof with the secret that the dialer used.
 //!
 //! **Identity fencing** admits only one process per node ID. If a data directory is copied, two processes run
-//! under one node ID. If the acceptor knows of another live process with an authenticated dialer's ID, the
-//! dialer receives TAKEN and exits. If the two processes connect to each other, the one that started later
-//! exits.
+//! under one node ID. If the acceptor authenticates a dialer, but knows of another live process with the same
+//! node ID, it replies with TAKEN, and the dialer exits. If the two processes connect to each other, the one
+//! that started later exits.
 //!
-//! **Stale data directories.** Each side sends the latest [incarnation](crate::incarnation) that it has seen
-//! of the other side. A node that does not recognize that incarnation is running on an older copy of its data
-//! directory, and finds out before it receives any request.
+//! **Stale data directories.** Each side tells the other which of the other's
+//! [incarnations](crate::incarnation) it saw last. If a node has no record of that incarnation, it is running
+//! on an older copy of its data directory. The handshake reveals this before the node receives any request.
 //!
 //! Each message is `"GYRE\n" | type: u8 | payload length: u16 | payload`, little-endian and at most
 //! [`HANDSHAKE_BYTES_MAX`] in total. After the last message, the connection carries [frames](crate::frame).
@@ -83,14 +84,14 @@ impl fmt::Debug for ClusterSecret {
 /// The identity that a node presents to every peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeIdentity {
-    /// The configured cluster name, at most [`CLUSTER_NAME_BYTES_MAX`] long.
+    /// The configured cluster name, at most [`CLUSTER_NAME_BYTES_MAX`] bytes long.
     pub cluster_name: String,
     /// The ID of the node's cluster, or 0 while the node is fresh (has not joined one).
     pub cluster_id: u128,
     pub node: NodeId,
     pub incarnation: u64,
-    /// A random number chosen at process start. It distinguishes a self-connection from two processes with
-    /// the same node ID.
+    /// A random number chosen at process start. If the peer has this node's ID, the number tells whether this
+    /// process has connected to itself or to another process.
     pub instance: u128,
     /// The process's uptime, in milliseconds.
     pub uptime_ms: u64,
@@ -102,7 +103,8 @@ pub struct NodeIdentity {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuthenticatedPeer {
     pub identity: NodeIdentity,
-    /// The peer's worker that owns the link. Worker 0 is the control plane, and the others serve clients.
+    /// The number of the worker that handles the link on the peer. Worker 0 is the control plane, and the
+    /// others serve clients.
     pub worker: u16,
     /// The negotiated protocol version.
     pub version: u16,
@@ -110,8 +112,8 @@ pub struct AuthenticatedPeer {
     pub last_seen_incarnation: u64,
 }
 
-/// The local worker that handles a link opened by a peer's `worker`. `workers` is the number of local workers
-/// that serve clients.
+/// Returns the number of the local worker that handles a link opened by the peer's worker number `worker`.
+/// `workers` is the number of local workers that serve clients.
 ///
 /// If two nodes have the same number of workers, the links that they open to each other join the same pairs
 /// of workers, so a worker exchanges all of its requests and replies with one worker of the peer. A control
@@ -153,8 +155,8 @@ pub enum HandshakeError {
     /// The node has connected to itself, which happens when it is one of its own seeds.
     #[error("the peer is this node itself")]
     SelfConnection,
-    /// Another process with this node ID is already in the cluster or started earlier. This process must
-    /// exit.
+    /// Another process has this node's ID, and either it is already connected to the cluster or it started
+    /// before this process. This process must exit.
     #[error(
         "another process runs as node {id} and started before this one, so this data directory is a copy. To test a \
          backup, start this node with --new-cluster, which creates a separate cluster"
@@ -172,7 +174,7 @@ pub enum HandshakeError {
         /// The shared node ID.
         id: NodeId,
     },
-    /// The remote end is a client port.
+    /// This node has connected to a port for Redis clients instead of a peer port.
     #[error("that is a port for clients; use the peer port, which is 10000 higher unless `peer-port` is set")]
     ClientPort,
     /// The input is not a handshake message, or is out of sequence.
@@ -197,7 +199,7 @@ pub struct HandshakeProgress {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// The acceptor's initial state. `workers` is its number of client workers.
+    /// The acceptor's initial state. `workers` is the number of its workers that serve clients.
     AwaitingHello {
         workers: u16,
     },
@@ -250,8 +252,8 @@ impl Handshake {
         Handshake::new(own, 0, secret, nonce, State::AwaitingHello { workers })
     }
 
-    /// Makes an acceptor accept a proof of the secret `other` as well as of its own secret. An empty `other`
-    /// is ignored.
+    /// Lets a dialer authenticate to this acceptor with either the acceptor's own secret or the secret
+    /// `other`. An empty `other` is ignored.
     #[must_use]
     pub fn with_alternate_secret(self, other: ClusterSecret) -> Handshake {
         Handshake { alternate_secret: (!other.0.is_empty()).then_some(other), ..self }
@@ -360,7 +362,7 @@ impl Handshake {
         self.challenge.extend_from_slice(&known_incarnation(theirs.identity.node).to_le_bytes());
         self.own.encode(&mut self.challenge);
         put_message(CHALLENGE, &self.challenge, out);
-        // Pass 0 for now: the incarnation that the dialer has seen of this node arrives later, in PROOF.
+        // Pass 0 as `last_seen_incarnation` for now. The dialer sends the real value later, in PROOF.
         self.check_peer(theirs, version, 0)?;
         self.state = State::AwaitingProof;
         Ok(false)
@@ -484,7 +486,7 @@ fn common_version(ours: (u16, u16), theirs: (u16, u16)) -> Option<u16> {
     (newest >= ours.0 && newest >= theirs.0).then_some(newest)
 }
 
-/// The identity and nonce that each side sends first.
+/// The identity, worker number and nonce that each side sends in its first message.
 #[derive(Debug)]
 struct Introduction {
     identity: NodeIdentity,
@@ -535,7 +537,8 @@ fn put_message(kind: u8, payload: &[u8], out: &mut Vec<u8>) {
 }
 
 /// The message at the start of `input`, or `None` if it is incomplete. Input in any other protocol is
-/// rejected at the first mismatching byte, before it can be mistaken for a long message.
+/// rejected at the first byte that differs from [`MAGIC`]. Otherwise its bytes could be misread as a length,
+/// and this node would wait for a payload that never arrives.
 fn read_message(input: &[u8]) -> Result<Option<(u8, &[u8])>, HandshakeError> {
     if input.first() == Some(&ERROR_REPLY) {
         return Err(HandshakeError::ClientPort);

@@ -13,8 +13,9 @@
 
 use crate::wire::Malformed;
 
-/// Maximum number of incarnations in a history. An incarnation that is older than all of them counts as
-/// known: a peer that reports it has simply had no contact with this node during all of those restarts.
+/// Maximum number of incarnations in a history. If a peer reports an incarnation that is older than the whole
+/// history, that incarnation counts as known, so the directory is not considered stale. The peer has simply
+/// had no contact with this node since before the oldest recorded start.
 pub const INCARNATIONS_MAX: usize = 1_024;
 
 /// The incarnations that a data directory has recorded, in ascending order. The last belongs to the running
@@ -41,8 +42,9 @@ impl IncarnationHistory {
         self.0.drain(..excess);
     }
 
-    /// Switches to an incarnation higher than both the current one and the unknown incarnation `other`. The
-    /// history is discarded, since anti-entropy will verify all data.
+    /// Switches to an incarnation higher than both the current one and `other`, an incarnation that a peer
+    /// has reported but that is not in the history. The history is discarded, since anti-entropy will verify
+    /// all data.
     pub fn advance_past(&mut self, other: u64, random: u32) {
         self.0 = vec![next_incarnation(self.current().max(other), random)];
     }
@@ -78,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_knows_its_own_incarnations_but_not_those_of_its_copies() {
+    fn a_history_contains_its_own_incarnations_but_not_those_added_to_a_copy() {
         let mut original = history_after(3);
         let mut copy = original.clone();
         let before = original.current();
@@ -88,14 +90,14 @@ mod tests {
         assert!(original.current() > before && copy.knows(before) && original.knows(before));
         assert!(
             !copy.knows(original.current()),
-            "the copy lacks the original's incarnation, although it has had more starts"
+            "the copy lacks the original's incarnation, even though the copy was started more often"
         );
         assert!(!original.knows(copy.current()));
         assert!(original.knows(original.current()) && original.knows(0));
     }
 
     #[test]
-    fn advancing_past_an_unknown_incarnation_exceeds_both_and_treats_both_as_known() {
+    fn after_advance_past_the_previous_and_the_unknown_incarnation_are_both_older_and_known() {
         for other in [1, 1_000] {
             let mut history = history_after(2);
             let before = history.current();

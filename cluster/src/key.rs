@@ -51,7 +51,8 @@ impl KeyBuf {
         KeyBuf { db: key.db, position: key.position, bytes, projection }
     }
 
-    /// Sets the projection to the element IDs in `element_ids`, or to the whole record for `None`.
+    /// Sets the projection to the collection elements whose encoded IDs are in `element_ids`. `None` selects
+    /// the whole record.
     pub(crate) fn set_projection(&mut self, element_ids: Option<Vec<u8>>) {
         self.projection = element_ids
             .map_or(ProjectionBuf::Whole, |element_ids| ProjectionBuf::Elements(element_ids.into()));

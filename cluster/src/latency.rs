@@ -1,4 +1,5 @@
-//! Peer latency estimation, which determines when to send a hedged request (speculative retry).
+//! Estimates how long peers take to reply. If a read takes longer than the estimate, its coordinator sends a
+//! *hedged request*: it asks an additional replica. Cassandra calls this a speculative retry.
 
 use histogram::{Config, Histogram};
 
@@ -62,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_99th_percentile_ignores_the_slowest_percent() {
+    fn the_99th_percentile_ignores_the_slowest_one_percent_of_samples() {
         let mut latency = LatencyEstimator::default();
         for sample in 0..1_000 {
             latency.record(if sample % 200 == 0 { 50_000 } else { 300 });
@@ -75,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn few_samples_give_no_estimate() {
+    fn there_is_no_estimate_until_there_are_enough_samples() {
         let mut latency = LatencyEstimator::default();
         (0..99).for_each(|_| latency.record(300));
         assert_eq!(latency.p99(), None);

@@ -19,7 +19,7 @@ pub enum Consistency {
 
 impl Consistency {
     /// The number of replies required. `replicas` is the length of the preference list, including down nodes,
-    /// so that the two sides of a network partition can never both have a majority.
+    /// so that at most one side of a network partition can have a majority.
     #[must_use]
     pub const fn needed(self, replicas: usize) -> usize {
         match self {
@@ -103,7 +103,7 @@ impl Level {
     /// The bit that marks a strict level in peer messages.
     const STRICT_BIT: u8 = 0x10;
 
-    /// `consistency` with a strict quorum, in which fallbacks do not count.
+    /// The level that combines `consistency` with a strict quorum, in which fallbacks do not count.
     #[must_use]
     pub const fn strict(consistency: Consistency) -> Level {
         Level { consistency, quorum_mode: QuorumMode::Strict }
@@ -148,22 +148,23 @@ pub enum QuorumStatus {
     Pending,
     /// Enough replicas have replied.
     Met,
-    /// Too many replicas have failed: the level can no longer be met.
+    /// So many replicas have failed that the quorum can no longer be met.
     Lost,
 }
 
-/// Tracks acknowledgments against one or two replica sets, each with a required count.
+/// Counts the acknowledgments from one or two sets of replicas. Each set must provide a given number of
+/// acknowledgments.
 ///
 /// Replicas are identified by their index in the key's preference list, which has at most eight entries. A
 /// consistency level normally needs one set. During a ring transition it needs a joint quorum: one set for
 /// the old owners and one for the new, which may overlap.
 ///
-/// Duplicate replies count once. A failed replica may still acknowledge later, but an acknowledged one can no
-/// longer fail.
+/// Duplicate replies count once. A replica that was recorded as failed may still acknowledge later. Once a
+/// replica has acknowledged, a failure reported for it is ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quorum {
-    /// Each set is a bitmask of replica indexes and the number of acknowledgments required from those
-    /// replicas.
+    /// Each set is a pair: a bitmask of replica indexes, and the number of acknowledgments required from
+    /// those replicas.
     sets: [(u8, u8); 2],
     acked: u8,
     failed: u8,
@@ -186,7 +187,7 @@ impl Quorum {
         Quorum { sets: [first, second], acked: 0, failed: 0 }
     }
 
-    /// The same requirement, with no replies yet.
+    /// A copy of this quorum that requires the same acknowledgments, but has no replies yet.
     #[must_use]
     pub fn without_replies(self) -> Quorum {
         Quorum { acked: 0, failed: 0, ..self }
@@ -280,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_preference_list_can_never_be_satisfied() {
+    fn no_consistency_level_can_be_met_with_an_empty_preference_list() {
         for level in [Consistency::One, Consistency::Quorum, Consistency::All] {
             assert_eq!(Quorum::of(0, level.needed(0)).status(), QuorumStatus::Lost);
         }
@@ -327,7 +328,7 @@ mod tests {
     ";
 
     #[test]
-    fn quorum_counting_follows_the_table() {
+    fn each_sequence_of_replies_results_in_the_expected_quorum_status() {
         for line in TABLE.lines().map(str::trim).filter(|line| !line.is_empty()) {
             let columns: Vec<&str> = line.split_whitespace().collect();
             let (events, expected) = columns[2..].split_at(columns.len() - 5);

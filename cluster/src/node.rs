@@ -7,8 +7,8 @@ use gyre_storage::key::murmur3_128;
 
 /// Number of hex digits in a displayed [`NodeId`]. Redis Cluster clients expect 40.
 const DISPLAYED_DIGITS: usize = 40;
-/// Number of leading digits in a displayed [`NodeId`] that are the ID itself. The remaining digits are a
-/// checksum.
+/// Number of digits at the start of a displayed [`NodeId`] that represent the ID itself. The remaining digits
+/// are a checksum.
 const ID_DIGITS: usize = 16;
 
 /// A node's identifier: random, chosen once per data directory, never zero, and never reused.
@@ -49,7 +49,7 @@ impl fmt::Debug for NodeId {
     }
 }
 
-/// The string is not a valid node ID.
+/// The error for a string that is not a valid node ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a node ID must be 16 hex digits, not all zero, or the 40-digit form that a node displays")]
 pub struct InvalidNodeId;
@@ -89,7 +89,7 @@ mod tests {
         }
 
         #[test]
-        fn parsing_arbitrary_text_never_panics_or_yields_zero(text in ".{0,45}") {
+        fn parsing_arbitrary_text_never_panics_and_never_yields_zero(text in ".{0,45}") {
             if let Ok(id) = text.parse::<NodeId>() {
                 prop_assert!(id.0 != 0);
             }

@@ -18,25 +18,25 @@ pub enum Outcome {
     /// A read-modify-write succeeded.
     Modified(RmwReply),
     /// A read-modify-write could not be applied to the value that it read, for example because `INCR` found a
-    /// value that is not an integer, or would overflow it. Nothing was written.
+    /// value that is not an integer, or because the result would overflow. Nothing was written.
     Rejected(RmwError),
     /// A transaction committed, and all of its writes are applied.
     Committed,
-    /// A transaction aborted without effect, because its reads were stale or other transactions had locked
-    /// its keys.
+    /// A transaction aborted without effect, because a key had changed since the transaction read it, or
+    /// because other transactions had locked its keys.
     Stale {
         /// The ID to pass to [`Coordinator::commit`](crate::coordinator::Coordinator::commit) with the next
         /// attempt. The locks that the aborted attempt holds stay reserved for this ID for a while, and the
         /// next attempt keeps the transaction's priority over transactions that started later. A caller that
         /// does not want to retry releases the locks by committing an empty transaction with this ID.
         retry_id: RequestId,
-        /// Whether other replicas have newer rows than this node. If so, the next attempt must read its keys
-        /// at the client's consistency level, instead of from a single replica.
+        /// Whether other replicas may have newer rows than this node. If so, the next attempt must read its
+        /// keys at the client's consistency level, instead of from a single replica.
         is_behind: bool,
     },
     /// One page of a scan.
     Scanned {
-        /// The live keys, in ring order.
+        /// The keys that exist (are neither deleted nor expired), ordered by their position on the ring.
         keys: Vec<LiveKey>,
         /// Keys that only some of the queried replicas have, or on which the replicas differ. The caller must
         /// read each of these keys to find out whether it exists.
@@ -44,7 +44,8 @@ pub enum Outcome {
         /// The ring position at which the next page begins, or `None` at the end of the requested range.
         next: Option<u64>,
     },
-    /// Live key counts, indexed by database number. Databases beyond the end are empty.
+    /// The number of existing keys in each database, indexed by database number. A database whose number is
+    /// beyond the end of the vector is empty.
     Counted(Vec<KeyCount>),
     /// The state of each replica of a key, in preference list order (`GYRE REPLICAS`).
     Replicas(Vec<(NodeId, ReplicaState)>),
@@ -77,7 +78,7 @@ pub enum Failure {
         /// Number of replicas that this node considers alive.
         alive: usize,
     },
-    /// Too many replicas have full disks. Nothing was sent. Reads and deletions still work.
+    /// Too many replicas have full disks. Nothing was written. Reads and deletions still work.
     #[error(
         "MISCONF the disk is full: needed {needed} replicas with free space, found {with_space}. Reads and deletions still work. \
          Writes resume when space is freed (see disk-reserve)"
@@ -100,8 +101,8 @@ pub enum Failure {
     /// The node has just started and has not yet compared its clock with its peers' clocks. Nothing was sent.
     #[error("UNAVAILABLE this node has not yet checked its clock against its peers, try again")]
     ClockUnverified,
-    /// The key holds a large collection that is not in memory, and the reader [chose not to
-    /// wait](gyre_storage::Projection::WholeIfReady) until it is loaded from disk.
+    /// The key holds a large collection that is not in memory, and the caller has asked not to wait for such
+    /// a collection to be loaded from disk ([`WholeIfReady`](gyre_storage::Projection::WholeIfReady)).
     #[error("ERR the collection is large and not in memory")]
     LargeCollection,
     /// No replica was ready to act as primary for a read-modify-write, because a node has just started or

@@ -2,16 +2,17 @@
 //! on other nodes.
 //!
 //! A node tracks the subscriptions of its own clients, and *announces* them to other nodes. A channel name
-//! hashes to a slot like a key, and the replicas of that slot are called the replicas of the channel. A node
-//! announces its number of subscribers of a channel only to the channel's replicas, and its pattern
-//! subscriptions to all nodes. A published message therefore goes to one replica of its channel, and from
-//! there once to each node that has a subscriber, regardless of the cluster size.
+//! hashes to a slot in the same way as a key does, and the replicas of that slot are called the replicas of
+//! the channel. A node announces how many of its clients subscribe to a channel only to the channel's
+//! replicas. It announces pattern subscriptions to all nodes. A published message therefore goes to one
+//! replica of its channel, and from there once to each node that has a subscriber, regardless of the cluster
+//! size.
 //!
 //! An announcement states by how much a subscriber count has changed. Each worker announces the changes of
 //! its own clients, in order, over its own link to the other node. After a reconnect or a ring change, the
 //! worker announces all subscriptions of its clients again, which is called a *resync*. Until all workers of
-//! a node have completed their resync, a replica forwards every published message to that node, so a
-//! subscriber never misses a message because the replica's information is incomplete.
+//! a node have completed their resync, a replica may not know all subscribers on that node. The replica
+//! therefore forwards every published message to that node, so that no subscriber misses one.
 
 mod local;
 mod message;
@@ -75,12 +76,13 @@ impl<T> ByKind<T> {
 
 /// The channel or pattern of a subscription, in the form in which it is announced to other nodes.
 ///
-/// A channel is announced as a hash of its name. That is enough, because the subscribers' node compares the
-/// full name before it delivers a message. If two hashes collide, a node without subscribers receives the
+/// A channel is announced as a hash of its name. That is enough, because a node compares the full name before
+/// it delivers a message to its clients. If two hashes collide, a node without subscribers receives the
 /// message and drops it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Topic {
-    /// The hash of a channel name. For a shard channel, its bits are inverted to keep the namespaces apart.
+    /// The hash of a channel name. For a shard channel, the bits of the hash are inverted, to distinguish the
+    /// shard channel from an ordinary channel with the same name.
     Channel(u128),
     Pattern(ChannelName),
 }
@@ -106,7 +108,7 @@ pub struct Recipients {
     pub local: Vec<SubscriberGroup>,
 }
 
-/// The clients that receive a message through the same channel or pattern subscription.
+/// The clients that receive a message because they subscribe to the same channel, or to the same pattern.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SubscriberGroup {
     /// The matching pattern, or `None` for a subscription to the channel itself.
@@ -114,7 +116,7 @@ pub struct SubscriberGroup {
     pub subscribers: Vec<ClientId>,
 }
 
-/// This node has reached its memory limit for subscriptions.
+/// The error for a subscription that would exceed this node's memory limit for subscriptions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SubscriptionLimitError;
 
@@ -126,7 +128,7 @@ pub struct PubSubRouter {
     remote: RemoteSubscriptions,
 }
 
-/// A node's view of the cluster, as far as it is needed to route messages: its own ID, and the ring, which
+/// What a node needs to know about the cluster in order to route messages: its own ID, and the ring, which
 /// determines the replicas of each channel.
 pub struct RoutingView {
     /// This node.
@@ -242,7 +244,8 @@ impl PubSubRouter {
     }
 
     /// The number of subscribers of channel `name`, excluding pattern subscribers. Only a replica of the
-    /// channel knows the subscribers on all other nodes, so elsewhere the number may be too low.
+    /// channel knows the subscribers on all other nodes, so on a node that is not a replica the number may be
+    /// too low.
     pub fn subscriber_count(&self, kind: SubscriptionKind, name: &[u8]) -> usize {
         self.local.count(kind, name) + self.remote.count(&Topic::new(kind, name))
     }
@@ -251,8 +254,9 @@ impl PubSubRouter {
     /// index of that worker, `workers` is the number of workers on this node, and `is_on_worker` selects the
     /// worker's clients.
     ///
-    /// `send` returns `false` if a message cannot be sent. The resync then stops, and `to` continues to treat
-    /// this node's subscriptions as unknown and to forward every published message to this node.
+    /// `send` returns `false` if a message cannot be sent. The resync then stops. The receiving node
+    /// continues to treat this node's subscriptions as unknown, and therefore forwards every published
+    /// message to this node.
     pub fn resync(
         &self,
         to: NodeId,
@@ -276,8 +280,8 @@ impl PubSubRouter {
         }
     }
 
-    /// Applies an announcement that node `from` sent over `source`: the start of a resync, a change of a
-    /// subscriber count, or the end of a resync. Other messages are ignored.
+    /// Applies an announcement that node `from` sent over the link `source`: the start of a resync, a change
+    /// of a subscriber count, or the end of a resync. Other messages are ignored.
     pub fn apply(&mut self, source: AnnouncementSource, from: NodeId, message: &PubSubMessage<'_>) {
         self.remote.apply(source, from, message);
         if matches!(message, PubSubMessage::ResyncStart | PubSubMessage::ResyncEnd { .. }) {

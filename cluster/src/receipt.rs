@@ -4,7 +4,7 @@
 //! The outcome of every write comes with a receipt. If the write was forwarded to another node, that node
 //! sends the receipt back with its reply. Each worker keeps a *ledger*: a table with the acknowledgment
 //! counts of the recent writes that it has coordinated. While acknowledgments of a write are outstanding, the
-//! receipt names the write's entry in that ledger. On request, the worker
+//! receipt is *pending*, and names the write's entry in that ledger. On request, the worker
 //! [refreshes](crate::coordinator::Coordinator::refresh_receipt) the receipt with the entry's current count.
 
 use crate::node::NodeId;
@@ -14,8 +14,8 @@ use crate::wire::{Malformed, Reader, put_option};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LedgerId {
     pub node: NodeId,
-    /// Identifies the process. Entry numbers begin again at zero after a restart, so without this field an
-    /// old receipt could be mistaken for that of a new write.
+    /// Identifies the process. The entries of a ledger are numbered from zero again after a restart, so
+    /// without this field an old receipt could refer to the entry of a new write.
     pub process: u64,
     pub worker: u16,
 }
@@ -56,8 +56,9 @@ impl Receipt {
     /// Combines two receipts into one that covers the writes of both, with the lower of the two counts.
     ///
     /// Refreshing the merged receipt never yields a higher count than refreshing the two separately, but it
-    /// can yield a lower one, for two reasons. The merged range also includes any unrelated entries between
-    /// the two ranges. And unless both receipts are pending in the same ledger, the merged count is final.
+    /// can yield a lower one, for two reasons. First, the merged range also includes any unrelated entries
+    /// between the two ranges, and those entries may have fewer acknowledgments. Second, unless both receipts
+    /// are pending in the same ledger, the merged count is final, so later acknowledgments do not raise it.
     #[must_use]
     pub fn merge(self, other: Receipt) -> Receipt {
         let ranges = self.pending.zip(other.pending).filter(|(a, b)| a.ledger == b.ledger);
@@ -82,7 +83,7 @@ impl Receipt {
     /// Decodes the receipt at the start of `bytes`, and returns it with the remaining bytes.
     ///
     /// # Errors
-    /// [`Malformed`] if the bytes are truncated or the range is empty.
+    /// [`Malformed`] if the bytes are truncated or the range of ledger entries is empty.
     pub fn decode(bytes: &[u8]) -> Result<(Receipt, &[u8]), Malformed> {
         let mut reader = Reader::new(bytes);
         let acked = reader.u8()?;
@@ -117,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn only_receipts_of_one_ledger_stay_pending_when_merged() {
+    fn a_merged_receipt_is_pending_only_if_both_receipts_are_pending_in_the_same_ledger() {
         assert_eq!(pending(2, 1, 9, 9).merge(pending(1, 1, 3, 4)), pending(1, 1, 3, 9));
         assert_eq!(pending(2, 1, 9, 9).merge(pending(1, 2, 3, 4)), Receipt::finalized(1));
         assert_eq!(pending(2, 1, 9, 9).merge(Receipt::finalized(3)), Receipt::finalized(2));

@@ -1,5 +1,5 @@
 //! The ring, which maps each slot to its preference list. It is a pure function of the membership, so every
-//! node computes the same one.
+//! node computes the same ring.
 //!
 //! This is consistent hashing with virtual nodes (vnodes), as in Dynamo (DeCandia et al. 2007, section 4.2)
 //! and Cassandra, but aligned to the slots of Redis Cluster. The position (token) of every vnode is rounded
@@ -7,13 +7,15 @@
 //! routing is an array lookup.
 //!
 //! Vnodes in the same slot are ordered by their full 128-bit tokens, then by node ID. If they were ordered by
-//! node ID alone, the node with the lowest ID would always come first in such a slot. Measured with that
-//! ordering, the busiest of 50 nodes was the primary of 1.33 times the mean number of slots (1.19 times when
-//! ordered by token), and in a cluster of 1,000 nodes, 406 were not the primary of any slot.
+//! node ID alone, the node with the lowest ID would always come first in such a slot. In a measurement with
+//! that ordering, the busiest of 50 nodes was the primary of 1.33 times as many slots as the average node,
+//! compared with 1.19 times when vnodes are ordered by token. In a cluster of 1,000 nodes, ordering by node
+//! ID left 406 nodes that were not the primary of any slot.
 //!
-//! Placement is rack-aware, like Cassandra's `NetworkTopologyStrategy`: walking clockwise from the slot, a
-//! preference list first takes the first node that it finds in each rack. Any remaining places go to the
-//! other nodes, in clockwise order. A node without a configured rack counts as a rack of its own.
+//! Placement is rack-aware, like Cassandra's `NetworkTopologyStrategy`: a slot's preference list is built by
+//! walking clockwise from the slot and taking the first node of each rack. If there are fewer racks than
+//! replicas, the list is filled up with the other nodes, in clockwise order. A node without a configured rack
+//! counts as a rack of its own.
 //!
 //! In this module, the *owners* of a slot are the nodes that a ring assigns it to, and its *primary* is the
 //! first of them, whether or not that node is up. During a ring transition, a preference list also contains
@@ -36,7 +38,8 @@ pub const VNODES_DEFAULT: u32 = 150;
 /// Maximum number of vnodes per node.
 pub const VNODES_MAX: u32 = 4_096;
 /// Maximum length of a preference list, including the future owners during a ring transition. The limit is 8
-/// because a subset of a list is stored in one byte, with one bit per replica.
+/// because subsets of a list, such as [`OwnerMasks`], are stored as one-byte bitmasks with one bit per
+/// replica.
 pub const PREFERENCE_LIST_LEN_MAX: usize = 8;
 
 /// The attributes of a member that determine its position on the ring.
@@ -118,7 +121,8 @@ impl Ownership {
 /// A vnode: its token, and the index of its node in the sorted member list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Vnode {
-    /// The unrounded token. Its top 14 bits are the last slot that the vnode covers.
+    /// The unrounded token. Its top 14 bits are the number of the slot that it falls in, which is the last
+    /// slot that the vnode covers.
     token: u128,
     member: u32,
 }
@@ -147,7 +151,7 @@ pub struct Ring {
     lists: Vec<NodeId>,
     /// The location of each list in `lists`.
     spans: Vec<Span>,
-    /// See [`Ring::replicas_per_slot`].
+    /// The number of owners per slot. See [`Ring::replicas_per_slot`].
     list_len: usize,
 }
 
@@ -159,8 +163,8 @@ struct Span {
     masks: OwnerMasks,
 }
 
-/// Which nodes of a preference list own the slot in the current ring, and which in the next. Bit `i` of a
-/// mask stands for the node at index `i` of the list.
+/// Two bitmasks that say which nodes of a preference list own the slot in the current ring, and which own it
+/// in the next ring. Bit `i` of a mask stands for the node at index `i` of the list.
 ///
 /// A request needs a quorum of `old` and, during a ring transition, also a quorum of `new`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -176,8 +180,8 @@ impl Ring {
     /// slot.
     ///
     /// With fewer members than the replication factor, every preference list contains all members. If several
-    /// entries of `members` have the same ID, the first is used. Takes about 20 ms for 50 members on one core
-    /// in this workspace's `dev` profile.
+    /// entries of `members` have the same ID, the first is used. Building a ring of 50 members takes about 20
+    /// ms on one core, when compiled with this workspace's `dev` Cargo profile.
     #[must_use]
     pub fn build(members: &[RingMember], replication_factor: usize) -> Ring {
         let mut by_id: BTreeMap<NodeId, &RingMember> = BTreeMap::new();
@@ -226,7 +230,7 @@ impl Ring {
         self.spans.get(usize::from(*self.list_index.get(usize::from(slot))?))
     }
 
-    /// The first node of the preference list of `slot`; `None` without members.
+    /// The first node of the preference list of `slot`, or `None` if the ring has no members.
     #[must_use]
     pub fn primary(&self, slot: Slot) -> Option<NodeId> {
         self.replicas(slot).first().copied()
@@ -238,7 +242,8 @@ impl Ring {
         self.replicas(slot).contains(&node)
     }
 
-    /// The fallbacks for unreachable replicas of `slot`: all other members, in clockwise order.
+    /// The fallbacks for unreachable replicas of `slot`: all members that are not in the slot's preference
+    /// list, in clockwise order.
     pub fn fallbacks(&self, slot: Slot) -> impl Iterator<Item = NodeId> + '_ {
         let mut seen: BTreeSet<NodeId> = self.replicas(slot).iter().copied().collect();
         let count = self.members.len() - seen.len();
@@ -264,17 +269,18 @@ impl Ring {
         self.list_len
     }
 
-    /// The maximal slot ranges with a single primary, in ascending order. Used by `CLUSTER SLOTS` and
-    /// `CLUSTER NODES`.
+    /// Divides the slots into the longest possible ranges in which all slots have the same primary, and
+    /// returns the ranges in ascending order. Used by `CLUSTER SLOTS` and `CLUSTER NODES`.
     #[must_use]
     pub fn primary_ranges(&self) -> Vec<SlotRange<'_>> {
         self.group_slots(|left, right| left.first() == right.first())
     }
 
-    /// The maximal slot ranges with the same set of replicas, in ascending order.
+    /// Divides the slots into the longest possible ranges in which all slots have the same set of replicas,
+    /// and returns the ranges in ascending order.
     ///
     /// One request can cover a whole range, so these ranges allow scanning all keys with the fewest requests.
-    /// There is a single range if the cluster is no larger than the replication factor.
+    /// There is a single range if the number of members does not exceed the replication factor.
     #[must_use]
     pub fn replica_set_ranges(&self) -> Vec<SlotRange<'_>> {
         self.group_slots(|left, right| left.iter().all(|node| right.contains(node)))
@@ -293,16 +299,16 @@ impl Ring {
 
     /// Groups adjacent slots into ranges for as long as `is_same` holds for their preference lists.
     fn group_slots(&self, is_same: impl Fn(&[NodeId], &[NodeId]) -> bool) -> Vec<SlotRange<'_>> {
-        let mut group_slots: Vec<SlotRange<'_>> = Vec::new();
+        let mut ranges: Vec<SlotRange<'_>> = Vec::new();
         for slot in 0..SLOTS {
             let replicas = self.replicas(slot);
-            match group_slots.last_mut() {
+            match ranges.last_mut() {
                 Some(run) if is_same(run.replicas, replicas) => run.last = slot,
                 _ if replicas.is_empty() => {}
-                _ => group_slots.push(SlotRange { first: slot, last: slot, replicas }),
+                _ => ranges.push(SlotRange { first: slot, last: slot, replicas }),
             }
         }
-        group_slots
+        ranges
     }
 
     /// Walks the vnodes once around the ring, clockwise from `slot`. For each vnode, yields the index of its
@@ -348,8 +354,9 @@ impl Ring {
     }
 
     /// Computes the preference list of `slot`. Walking clockwise, it takes each node whose rack is not in the
-    /// list yet, until the list has `racks_needed` racks. The remaining places go to the other nodes in
-    /// clockwise order, starting with those that were skipped. `racks` holds the rack number of each member.
+    /// list yet, until the list has `racks_needed` racks. It then fills up the list with the other nodes in
+    /// clockwise order, starting with the nodes that it has skipped. `racks` holds the rack number of each
+    /// member.
     fn compute_list(&self, slot: Slot, racks: &[u32], racks_needed: usize) -> Vec<NodeId> {
         let (mut chosen, mut racks_seen, mut skipped) = (Vec::new(), Vec::new(), Vec::new());
         for (member, node) in self.walk(slot) {
@@ -374,12 +381,12 @@ impl Ring {
     }
 }
 
-/// A bitmask of the first `count` replica indexes, at most eight.
+/// A bitmask in which the bits of the first `count` replicas are set. A `count` above 8 is treated as 8.
 fn prefix_mask(count: usize) -> u8 {
     (0..count).fold(0, |mask, index| mask | bit(index))
 }
 
-/// Assigns each member a rack number. Members without a rack get a unique one.
+/// Assigns each member a rack number. Each member without a rack gets a number of its own.
 fn assign_rack_numbers<'a>(members: impl Iterator<Item = &'a RingMember>) -> Vec<u32> {
     let mut named: BTreeMap<&str, u32> = BTreeMap::new();
     let mut next = 0u32;

@@ -2,8 +2,9 @@
 //!
 //! TCP alone cannot detect a stall: the kernel of a frozen process still acknowledges data, and silence is
 //! normal on an idle link. A node therefore sends a `Ping` message if it is waiting for the peer and the link
-//! has been silent for [`PING_AFTER`]. A healthy peer answers a `Ping` even if its other requests take long,
-//! so from then on the link counts as stalled until it makes progress.
+//! has been silent for [`PING_AFTER`]. A healthy peer answers a `Ping` immediately, even while it is slow to
+//! answer other requests. The link therefore counts as stalled from the moment the `Ping` is sent until the
+//! link makes progress again.
 
 use std::time::Duration;
 
@@ -60,7 +61,7 @@ mod tests {
         detector.record_progress(MonoMicros(MS));
         assert!(!detector.should_ping(MonoMicros(50 * MS)), "the link has just made progress");
         let hour = MonoMicros(3_600_000 * MS);
-        assert_eq!(detector.stalled_since(), None, "no caller has waited for the peer");
+        assert_eq!(detector.stalled_since(), None, "there is no stall until `should_ping` returns true");
         assert!(detector.should_ping(hour));
         assert!(detector.should_ping(hour + PING_AFTER), "the Ping is resent, because it may have been lost");
         assert_eq!(detector.stalled_since(), Some(hour));

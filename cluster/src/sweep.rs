@@ -1,19 +1,20 @@
 //! The expiry sweeper (active expiration): schedules and throttles the removal of expired rows.
 //!
-//! Once per interval, a pass processes the due entries of the expiry index ([`gyre_storage::Store::sweep`])
-//! in bounded steps. After each step the sweeper pauses in proportion to the step's duration, so it backs off
-//! when the disk or CPU is busy. The idea comes from the Garage object store (`background/tranquilizer.rs` in
-//! its source).
+//! The store's *expiry index* lists rows by their expiry time. Once per interval, the sweeper makes a *pass*
+//! over the index entries that are due ([`gyre_storage::Store::sweep`]). A pass consists of *steps*, each of
+//! which processes a limited number of entries. After each step the sweeper pauses in proportion to the
+//! step's duration, so it backs off when the disk or CPU is busy. The idea comes from the Garage object store
+//! (`background/tranquilizer.rs` in its source).
 //!
-//! In Gyre, the pause also depends on the sweeper's *lag*, which is how long the oldest entry of the step had
-//! been due. As the lag grows, the ratio of pause to duration drops from [`PAUSE_FACTOR_MAX`] to zero. It
-//! does no harm if a burst of expirations takes minutes to clear, because readers never see expired rows. But
-//! if rows keep expiring faster than a throttled sweeper removes them, it must speed up to reclaim their disk
-//! space.
+//! In Gyre, the pause also depends on the sweeper's *lag*, which is how long the oldest entry that the step
+//! processed had already been due. As the lag grows, the ratio of pause to duration drops from
+//! [`PAUSE_FACTOR_MAX`] to zero. It does no harm if a burst of expirations takes minutes to clear, because
+//! readers never see expired rows. But if rows keep expiring faster than the throttled sweeper removes them,
+//! the sweeper must speed up to reclaim their disk space.
 //!
-//! A row is due only when its expiry is at least the allowed clock drift in the past. Until then, a reader
-//! whose clock is behind may still regard the row as live. The caller must pass a wall-clock time that has
-//! been checked against the peers' clocks ([`crate::clock`]).
+//! A row is due only when its expiry is in the past by at least the allowed clock drift (`max-clock-drift`).
+//! Until then, a reader whose clock is behind may still regard the row as live. The caller must pass a
+//! wall-clock time that has been checked against the peers' clocks ([`crate::clock`]).
 //!
 //! The caller calls [`step`](Sweeper::step) after [`next_step_delay`](Sweeper::next_step_delay) has elapsed,
 //! and reports the result of each step with [`on_step_done`](Sweeper::on_step_done).
@@ -26,14 +27,15 @@ use crate::time::{MonoMicros, Now, UnixMillis};
 
 /// Default interval between the starts of two passes.
 pub const SWEEP_INTERVAL_DEFAULT: Duration = Duration::from_secs(10);
-/// Index entries per step. This is about a millisecond of work, so a step barely delays other commits that
-/// have to wait for its writes.
+/// Maximum number of index entries per step. This is about a millisecond of work, so a step barely delays
+/// other commits that have to wait for its writes.
 pub const STEP_ENTRIES: usize = 64;
 /// The pause after a step when there is no lag, as a multiple of the step's duration.
 pub const PAUSE_FACTOR_MAX: f64 = 9.0;
 /// The lag at which the sweeper stops pausing.
 pub const LAG_MAX: Duration = Duration::from_secs(600);
-/// Maximum pause, even after a step that was delayed by an unresponsive disk.
+/// Maximum pause. Without this limit, a step that an unresponsive disk has delayed would be followed by a
+/// very long pause.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Polling interval while a step is running.
 const RUNNING_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -42,6 +44,7 @@ const RUNNING_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// [`Sweeper::on_step_done`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SweepRequest {
+    /// The position in the expiry index at which the pass continues.
     pub pass: SweepPass,
     /// Only rows that expired by this time are swept.
     pub until: UnixMillis,
@@ -56,10 +59,10 @@ pub struct SweepStatus {
     pub due: u64,
     /// Number of rows that became tombstones.
     pub swept: u64,
-    /// Total size of those rows' values.
+    /// Total size of the values of the rows that became tombstones, in bytes.
     pub bytes_freed: u64,
-    /// How long the oldest entry of the last step had been due, in milliseconds. Zero once a pass is
-    /// complete.
+    /// How long the oldest entry that the last step processed had already been due, in milliseconds. Zero
+    /// once a pass is complete.
     pub lag_ms: u64,
 }
 

@@ -49,7 +49,7 @@ impl Sub for MonoMicros {
 pub struct Now {
     /// Monotonic time, for timeouts and latencies.
     pub mono: MonoMicros,
-    /// Unix time, for versions and expiry. An operator or NTP may set it back.
+    /// Unix time, for versions and expiry. It can jump backward if an operator or NTP adjusts the clock.
     pub wall: UnixMillis,
 }
 
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn differences_never_wrap() {
+    fn time_arithmetic_saturates_instead_of_wrapping() {
         let (early, late) = (MonoMicros(5), MonoMicros(5).plus_millis(2));
         assert_eq!(late.micros_since(early), 2_000);
         assert_eq!(early.micros_since(late), 0);

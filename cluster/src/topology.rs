@@ -1,31 +1,33 @@
 //! The topology: the cluster's membership and metadata, replicated to every node as a state-based CRDT.
 //!
-//! Merging two topologies keeps the later [plan](Plan), which is the assignment of the ring that the owners
-//! have decided by Paxos. For each member, it keeps the newer [entry](Member), the newer [operator
-//! directive](Directive) (a request that the member own a share of the ring, or leave) and the newer
-//! [expiry](MemberExpiry). For each database, it keeps the greater flush version. Merging is therefore
-//! commutative, associative and idempotent: nodes that have received the same topologies agree, regardless of
-//! the order in which they received them.
+//! Merging two topologies keeps the [plan](Plan) with the higher epoch. A plan says which members own the
+//! ring and which ring transition is in progress, and the owners decide each plan by Paxos. For each member,
+//! merging keeps the newer [entry](Member), the newer [operator directive](Directive) (an operator's request
+//! to give the member a share of the ring, or to remove it) and the newer [expiry](MemberExpiry) (the record
+//! that tombstone GC has continued without the member). For each database, it keeps the greater flush
+//! version. Merging is therefore commutative, associative and idempotent: nodes that have received the same
+//! topologies agree, regardless of the order in which they received them.
 //!
 //! A topology is encoded as follows. [`Plan`] and [`Member`] describe the individual fields.
 //!
 //! ```text
 //! format: u8 = 4 | cluster id: u128 | cluster name: text
-//! epoch, routed since: u64 | layout | transition: option of { phase: u8 | layout | dead owners: u16 × u64 }
-//!   layout: replication factor: u8 | owners: u16 × { id, disk: u64 | rack: option of text | vnodes: u32
-//!                                                  | token source: u64 }
-//! members: u16 × { id, incarnation, revision, disk: u64 | client address | TLS port: u16 | peer address
+//! epoch, routed_since: u64 | layout | transition: option of { phase: u8 | layout | dead owners: u16 × u64 }
+//!   layout: replication factor: u8 | owners: u16 × { id, disk_id: u64 | rack: option of text | vnodes: u32
+//!                                                  | token_source: u64 }
+//! members: u16 × { id, incarnation, revision, disk_id: u64 | client address | TLS port: u16 | peer address
 //!                  | rack: option of text | vnodes: u32 | build: text }
-//! directives: option of { hlc, node: u64 | replication factor: u8 }
-//!         u16 × { id, hlc, node: u64 | directive }
+//! replication factor directive: option of { version | replication factor: u8 }
+//! member directives: u16 × { id: u64 | version | directive }
 //!   directive: 0 (own a share of the ring) followed by { rack: option of text | vnodes: u32 },
 //!              1 (leave), or 2 (leave; the member is dead)
-//! flush versions: u16 × { database: u8 | hlc, node: u64 }
+//! flush versions: u16 × { database: u8 | version }
 //! expired members: u16 × { id, incarnation, rejoin incarnation: u64 }
 //! ```
 //! Integers are little-endian. `u16 × item` is a list: a count followed by that many items. A text is a
-//! length (u16) followed by its bytes. An address is a text and a port (u16). An option is the byte 0, or the
-//! byte 1 followed by the item. Lists are sorted by their first field.
+//! length (u16) followed by its bytes. An address is a text (the host) and a port (u16). A version is an HLC
+//! timestamp (u64) and a node ID (u64). An option is the byte 0, or the byte 1 followed by the item. Lists
+//! are sorted by their first field.
 
 mod databases;
 mod directive;
@@ -63,15 +65,16 @@ pub struct Topology {
     pub cluster_id: u128,
     /// The configured, human-readable name.
     pub cluster_name: String,
-    /// The current ring assignment and any transition in progress.
+    /// The current owners of the ring, and any ring transition in progress.
     pub plan: Plan,
     /// All current and former members.
     pub members: BTreeMap<NodeId, Member>,
     /// Operator directives: the desired state of the ring.
     pub directives: Directives,
-    /// The flush version of each flushed database. Rows at or below it are deleted.
+    /// The flush version of each flushed database. Rows whose versions are at or below it count as deleted.
     pub flush_versions: BTreeMap<u8, Version>,
-    /// The latest expiry of each member that has ever expired, even if the member has rejoined since.
+    /// For each member that has ever expired, the record of its most recent expiry. The record is kept even
+    /// after the member has rejoined.
     pub expiries: BTreeMap<NodeId, MemberExpiry>,
 }
 
@@ -221,7 +224,7 @@ impl Topology {
     ///
     /// A returning owner must present an incarnation higher than the recorded one. Otherwise nothing changes,
     /// and the node can look up the recorded incarnation in the topology and try again with a higher one. The
-    /// node therefore never writes under an incarnation that it used before it lost its disk.
+    /// node therefore never reuses an incarnation number from before it lost its disk.
     ///
     /// # Errors
     /// [`TopologyError::IdAlreadyUsed`] if a member with this ID has left, [`TopologyError::TooManyMembers`]
@@ -303,14 +306,15 @@ impl Topology {
         last.map_or_else(Vec::new, |last| (0..=last).map(|db| self.flush_version(db)).collect())
     }
 
-    /// A hash of the whole topology, equal on nodes that agree.
+    /// A hash of the whole topology. Nodes that have the same topology compute the same hash.
     #[must_use]
     pub fn digest(&self) -> u64 {
         // The low half of the hash.
         u64::try_from(murmur3_128(&self.encode()) & u128::from(u64::MAX)).unwrap_or_default()
     }
 
-    /// Encodes the topology for disk and peers. The encoding is canonical: equal topologies have equal bytes.
+    /// Encodes the topology, to be stored on disk or sent to peers. The encoding is canonical: equal
+    /// topologies have equal bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![FORMAT];

@@ -1,14 +1,17 @@
-//! The invalidation table for client-side caching (`CLIENT TRACKING`): which clients cache which keys, and
-//! which entries are stale.
+//! The invalidation table for client-side caching (`CLIENT TRACKING`): it records which clients cache which
+//! keys, and determines which cached values a write makes stale.
 //!
-//! A key is registered before it is read, so that a concurrent write cannot be missed. As in Redis, a client
-//! receives one invalidation, and another only after it has read the key again. The sessions of this node's
-//! clients report their own writes to the table. The [control plane](crate::control) polls all nodes for
-//! changed keys, and so reports the writes that went through other nodes.
+//! A key is registered in the table before it is read, so that a concurrent write cannot be missed. As in
+//! Redis, a client that has received an invalidation for a key receives no further ones for that key until it
+//! reads the key again.
 //!
-//! A client that tracks prefixes (`BCAST`) is notified each time a replica stores a write. Notifying the
-//! client only when the first replica stores the write would not be enough, because the other replicas may
-//! still serve the old value at that point.
+//! The table learns of writes in two ways. Writes by this node's own clients are reported directly by the
+//! sessions that serve those clients. Writes through other nodes are reported by the [control
+//! plane](crate::control), which polls all nodes for changed keys.
+//!
+//! A client that tracks prefixes (`BCAST`) is notified of the same write several times: once for each replica
+//! that stores the write. Notifying the client only when the first replica stores the write would not be
+//! enough, because the other replicas may still serve the old value at that point.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -17,20 +20,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use gyre_storage::{Hlc, KeyChange, KeyRef, Record, UnixMillis, Version};
 
-/// Default bound on the staleness of a client-side cache entry.
+/// Default for the *staleness bound* (`tracking-staleness-ms`): the longest time for which a client may keep
+/// a cached value after the key has changed.
 pub const STALENESS_DEFAULT: Duration = Duration::from_secs(1);
-/// Limit on the total size of the invalidations for one batch of writes. If a batch exceeds it, each client
-/// is instead told to discard its whole cache.
+/// Limit on the total size of the invalidations for one batch of writes. If the invalidations would be
+/// larger, each client is instead told to discard its whole cache.
 const INVALIDATION_BYTES_MAX: usize = 32 << 20;
 /// The number of bytes that each invalidation counts toward [`INVALIDATION_BYTES_MAX`], in addition to the
 /// length of its key's name.
 const INVALIDATION_OVERHEAD_BYTES: usize = 32;
-/// When a member stops reporting its writes, all entries must be invalidated. If the table has at most this
-/// many entries, clients receive one invalidation per key. Otherwise each client is told to discard its whole
-/// cache.
+/// When a node of the cluster stops reporting which keys have changed, all entries must be invalidated. If
+/// the table has at most this many entries, clients receive one invalidation per key. Otherwise each client
+/// is told to discard its whole cache.
 const PER_KEY_INVALIDATIONS_MAX: usize = 1 << 16;
-/// Key names up to this length need no size accounting, because the limit on the number of entries bounds
-/// their memory.
+/// Key names up to this length do not count toward [`LONG_NAMES_BYTES_MAX`], because the limit on the number
+/// of entries already keeps their total size small.
 const UNCOUNTED_NAME_BYTES_MAX: usize = 128;
 /// Limit on the total size of the tracked key names that are longer than [`UNCOUNTED_NAME_BYTES_MAX`]. Once
 /// the limit is reached, clients may not cache any further keys with such long names.
@@ -71,7 +75,8 @@ impl Invalidation {
 pub struct WriteNotifications {
     /// The writes, or `None` if any key may have changed.
     pub changes: Option<Vec<KeyChange>>,
-    /// Whether all further writes will be reported within the staleness bound.
+    /// Whether the control plane is currently able to report every write within the staleness bound
+    /// (`tracking-staleness-ms`).
     pub is_up_to_date: bool,
 }
 
@@ -87,10 +92,12 @@ pub struct TrackingTable {
     /// The `BCAST` prefixes of each client. A client is notified of writes to every key that matches one of
     /// its prefixes, even if it has never read the key.
     prefixes: BTreeMap<ClientId, Vec<Vec<u8>>>,
-    /// Whether writes are being reported in time. While they are not, clients must not cache anything.
+    /// Whether writes are being reported within the staleness bound. While they are not, clients must not
+    /// cache anything.
     is_up_to_date: bool,
 }
 
+/// The table's state for one key and one client.
 #[derive(Debug)]
 struct Entry {
     /// The key's name. Empty if storing the name would have exceeded [`LONG_NAMES_BYTES_MAX`], in which case
@@ -98,7 +105,9 @@ struct Entry {
     name: Vec<u8>,
     /// The number of reads of the key by this client that are in flight.
     reads_in_flight: usize,
-    /// The version of the newest write since the first of those reads began.
+    /// The version of the newest write that has been reported since the first of the reads in flight began.
+    /// [`Version::ZERO`] if there is none, and [`UNKNOWN_VERSION`] if the results of those reads must not be
+    /// cached.
     newest_write: Version,
     /// The value that the client has cached, if any.
     cached: Option<CachedValue>,
@@ -164,14 +173,15 @@ impl TrackingTable {
             Entry { name, reads_in_flight: 0, newest_write, cached: None }
         };
         self.entries.entry(id).or_insert_with(new_entry).reads_in_flight += 1;
-        // Entries are ordered by key hash, so the entry after this one is effectively a random entry to
-        // evict.
+        // If the table is full, evict the entry that follows this one. Entries are ordered by key hash, so
+        // that is effectively a random choice.
         let next = || self.entries.range((Excluded(id), Unbounded)).next().or(self.entries.first_key_value());
         let evicted = is_full.then(next).flatten().map(|(&id, _)| id);
         evicted.and_then(|id| self.set_cached(id, None))
     }
 
-    /// Completes a read before its reply is sent. `record` is `None` if the read failed.
+    /// Registers the end of a read. Call this method before the reply is sent to the client. `record` is the
+    /// result of the read, or `None` if the read failed.
     ///
     /// Returns `false` if the client must not cache the result, because the key may have changed during the
     /// read.
@@ -184,10 +194,10 @@ impl TrackingTable {
         now: UnixMillis,
     ) -> bool {
         let Some(entry) = self.entries.get_mut(&(key_hash, client)) else { return false };
-        // If the record consists of just a register (a string value or a tombstone), its version supersedes
-        // all earlier writes. That is not so for counters, siblings and collections: one cell may be newer
-        // than a write to another cell that this read has missed. Such a record is given the version zero, so
-        // that any reported write invalidates it.
+        // If the record consists of just a register (a string value or a tombstone), it supersedes all writes
+        // with a lower version. That is not so for counters, siblings and collections, which have several
+        // cells: the read may have seen a new write to one cell, but missed an older write to another cell.
+        // Such a record is treated as having the version zero, so that any reported write invalidates it.
         let version = record.filter(|record| record.is_register_only()).map_or(Version::ZERO, Record::base);
         let is_fresh =
             record.is_some() && (entry.newest_write == Version::ZERO || entry.newest_write <= version);
@@ -298,9 +308,9 @@ impl TrackingTable {
     }
 
     /// Like [`TrackingTable::invalidate_all`], but sends one invalidation per key. This is safer for the
-    /// node-redis client library. When it receives an invalidation of the whole cache, it discards only the
-    /// replies that it has already processed. A reply that arrived just before that invalidation and is
-    /// processed after it would therefore stay cached.
+    /// node-redis client library. When that library receives an invalidation of the whole cache, it discards
+    /// only the replies that it has already processed. A reply that arrives just before the invalidation, but
+    /// is processed later, would therefore stay cached.
     fn invalidate_key_by_key(&mut self) -> Vec<Invalidation> {
         let cached = self.entries.iter().filter(|(_, entry)| entry.cached.is_some());
         let per_key = cached.map(|(&(_, client), entry)| Invalidation::key(client, entry.name.clone()));
@@ -309,8 +319,9 @@ impl TrackingTable {
         invalidations
     }
 
-    /// Records that the client has cached `cached` for the entry `id`, which is a key hash and a client.
-    /// Returns an invalidation for the previous value, if there was one.
+    /// Sets the cached value of the entry `id`, which is a pair of a key hash and a client. If `cached` is
+    /// `None` and no read is in flight, the entry is removed. Returns an invalidation for the previously
+    /// cached value, if there was one.
     fn set_cached(&mut self, id: (u64, ClientId), cached: Option<CachedValue>) -> Option<Invalidation> {
         let entry = self.entries.get_mut(&id)?;
         let previous = std::mem::replace(&mut entry.cached, cached);
@@ -372,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn each_client_is_invalidated_once_by_a_newer_write() {
+    fn a_client_receives_one_invalidation_for_the_first_write_that_is_newer_than_its_cached_value() {
         let table = &mut up_to_date_table();
         assert!(read(table, 1, 5, |_| ()) && read(table, 2, 6, |_| ()));
         assert_eq!(table.count(), (1, 2));
@@ -388,10 +399,11 @@ mod tests {
         let write_at =
             |clock| move |table: &mut TrackingTable| assert_eq!(table.on_write(KEY, version(clock)), []);
         assert!(!read(table, 1, 5, write_at(6)));
-        assert!(read(table, 1, 6, write_at(6)), "the read has seen that write");
+        assert!(read(table, 1, 6, write_at(6)), "the read returned the concurrently written value");
         assert!(!read(table, 2, 6, |table| assert_eq!(table.invalidate_all().len(), 2)));
         assert_eq!(table.count(), (0, 0));
-        // One read starts before the write, and finishes after a second read has started.
+        // Two reads overlap: the first starts before the write, and finishes after the second. Only the
+        // second read sees the write, so the result of the first must not be cached.
         table.begin_read(KEY, ClientId(1), 100);
         assert_eq!(table.on_write(KEY, version(7)), []);
         assert!(read(table, 1, 7, |_| ()));
@@ -438,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn invalidations_of_long_names_are_limited_by_their_size() {
+    fn invalidations_of_long_key_names_collapse_into_one_per_client_if_they_are_too_large() {
         let (table, name) = (&mut up_to_date_table(), vec![b'k'; 60_000]);
         (0..400).for_each(|client| table.set_prefixes(ClientId(client), vec![Vec::new()]));
         let invalidations = table.on_writes(std::iter::repeat_n((KeyRef::new(0, &name), version(5)), 2));

@@ -84,8 +84,8 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads an item count that [`put_count`] has written, and then that many items. Fails if the count
-    /// exceeds `count_max`. Memory is allocated only as items are decoded, so a false count cannot cause a
-    /// large allocation.
+    /// exceeds `count_max`. Memory is allocated only as items are decoded, so a corrupt or forged count
+    /// cannot cause a large allocation.
     pub(crate) fn list<T>(
         &mut self,
         count_max: usize,
@@ -112,13 +112,14 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Appends a length-prefixed string of at most 65,535 bytes. Callers enforce much lower limits.
+/// Appends a length-prefixed string. Panics if the string is longer than 65,535 bytes, but all callers
+/// enforce much lower limits.
 pub(crate) fn put_text(out: &mut Vec<u8>, text: &str) {
     put_count(out, text.len());
     out.extend_from_slice(text.as_bytes());
 }
 
-/// Appends an item count of at most 65,535. Callers enforce lower limits.
+/// Appends an item count. Panics if the count exceeds 65,535, but all callers enforce lower limits.
 pub(crate) fn put_count(out: &mut Vec<u8>, count: usize) {
     let count = u16::try_from(count).expect("callers limit the length of lists and strings");
     out.extend_from_slice(&count.to_le_bytes());

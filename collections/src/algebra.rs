@@ -38,7 +38,7 @@ fn sintercard(keys: &[KeyWriteSet], args: &[&[u8]]) -> Result<MultiKeyResult, Co
     Ok(MultiKeyResult::reply_only(CollectionReply::count(intersect(&sets(keys)?).take(limit).count())))
 }
 
-/// Parses `[LIMIT limit]` into the maximum number of members to count.
+/// Parses `[LIMIT limit]` into the maximum number of members to count. As in Redis, 0 means no limit.
 pub(crate) fn parse_limit(options: &[&[u8]]) -> Result<usize, CollectionError> {
     let mut limit = 0;
     for option in options.chunks(2) {
@@ -70,14 +70,14 @@ fn sdiffstore(keys: &[KeyWriteSet], _: &[&[u8]]) -> Result<MultiKeyResult, Colle
     Ok(store_as_set(diff(&sets(keys)?)))
 }
 
-/// Replies with these members.
+/// A result that replies with `members`, and stores nothing.
 fn reply_with<'a>(members: impl Iterator<Item = &'a Element>) -> MultiKeyResult {
     MultiKeyResult::reply_only(CollectionReply::Set(
         members.map(|member| CollectionReply::bytes(member.name())).collect(),
     ))
 }
 
-/// Stores these members as a set.
+/// A result that stores `members` as a set at the destination key, and replies with their number.
 fn store_as_set<'a>(members: impl Iterator<Item = &'a Element>) -> MultiKeyResult {
     MultiKeyResult::store_and_count(
         ElementKind::Set,
@@ -110,7 +110,8 @@ impl<'a> Source<'a> {
     }
 
     /// This source's element that has the same name as `element`, if any. `element` may come from another
-    /// kind of collection: the `raw` field of an element ID depends only on the name, and not on the kind.
+    /// kind of collection: the lookup uses the `raw` field of its ID, which depends only on the element's
+    /// name, and not on the kind.
     pub(crate) fn get(self, element: &Element) -> Option<&'a Element> {
         self.key.get_by_id(ElementId { kind: self.kind, raw: element.id.raw })
     }
@@ -146,8 +147,9 @@ fn union<'a>(sources: &[Source<'a>]) -> impl Iterator<Item = &'a Element> {
 /// The difference: elements of the first source whose names are in no other source.
 pub(crate) fn diff<'a>(sources: &[Source<'a>]) -> impl Iterator<Item = &'a Element> {
     let first = sources.first().copied();
-    // Probing every source for every element would take O(elements × sources), so the sources that are
-    // smaller than the first are merged into one set.
+    // Looking up every element of the first source in every other source would take O(elements × sources)
+    // time. The sources that are smaller than the first are therefore merged into one set, `removed`, which
+    // needs only one lookup per element.
     let is_smaller = |other: &Source<'_>| first.is_some_and(|first| other.len() < first.len());
     let (smaller, larger): (Vec<Source<'a>>, Vec<Source<'a>>) =
         sources.iter().skip(1).copied().partition(is_smaller);
@@ -217,7 +219,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn set_operations_match_btreeset(a: BTreeSet<u8>, b: BTreeSet<u8>, c: BTreeSet<u8>, limit in 1usize..9) {
+        fn set_operations_give_the_same_results_as_btreeset(
+            a: BTreeSet<u8>, b: BTreeSet<u8>, c: BTreeSet<u8>, limit in 1usize..9,
+        ) {
             let keys = [set(&a), set(&b), set(&c)];
             let common = &(&a & &b) & &c;
             prop_assert_eq!(members(sunionstore(&keys, &[]).unwrap()), &(&a | &b) | &c);

@@ -39,13 +39,13 @@ pub(crate) fn count(arg: &[u8]) -> Result<usize, CollectionError> {
     at_least(0, arg, "ERR value is out of range, must be positive")
 }
 
-/// The absolute value of `size`, as an element count.
-pub(crate) fn magnitude(size: i64) -> usize {
-    usize::try_from(size.unsigned_abs()).unwrap_or(usize::MAX)
+/// The absolute value of `number`, as a `usize`.
+pub(crate) fn magnitude(number: i64) -> usize {
+    usize::try_from(number.unsigned_abs()).unwrap_or(usize::MAX)
 }
 
 /// Converts `index` to a rank, that is, a zero-based position in a collection of `length` elements. A
-/// negative index counts from the end. Returns `None` if it points before the first element.
+/// negative index counts from the end. Returns `None` if a negative index points before the first element.
 pub(crate) fn rank(index: i64, length: usize) -> Option<usize> {
     if index < 0 { length.checked_sub(magnitude(index)) } else { Some(magnitude(index)) }
 }
@@ -65,20 +65,21 @@ pub(crate) fn double(arg: &[u8]) -> Result<f64, CollectionError> {
     }
 }
 
-/// Parses the minimum or maximum of a score range. Redis is lenient here: a value that overflows is infinite.
+/// Parses the minimum or maximum of a score range. Redis is lenient here: a value that overflows is accepted,
+/// and treated as infinity.
 pub(crate) fn bound(arg: &[u8]) -> Option<f64> {
     parse_lenient(arg).map(|(number, _)| number)
 }
 
-/// Parses the number by which `SORT` orders an element.
+/// Parses an element's *weight*: the number by which `SORT` orders the element.
 pub(crate) fn weight(arg: &[u8]) -> Option<f64> {
     parse_lenient(arg)
         .filter(|(number, is_out_of_range)| !is_out_of_range && !number.is_subnormal())
         .map(|(number, _)| number)
 }
 
-/// Like [`parse`], but an empty string is 0, leading whitespace is skipped, and the input ends at a zero
-/// byte.
+/// Like [`parse`], but an empty string is parsed as 0, leading whitespace is skipped, and the input ends at a
+/// zero byte.
 fn parse_lenient(arg: &[u8]) -> Option<(f64, bool)> {
     let arg = arg.split(|byte| *byte == 0).next().unwrap_or_default();
     if arg.is_empty() {

@@ -1,4 +1,4 @@
-//! Conversion between collections and RDB values, for `DUMP` and `RESTORE`.
+//! Conversion between collections and values in Redis's dump format (RDB), for `DUMP` and `RESTORE`.
 
 use gyre_rdb::Value;
 use gyre_storage::{Element, ElementKind, UnixMillis};
@@ -6,7 +6,7 @@ use gyre_storage::{Element, ElementKind, UnixMillis};
 use crate::limits::{check_pending, check_stream_name};
 use crate::{CollectionError, KeyWriteSet, NewCollection, score, stream};
 
-/// The collection in `key` as an RDB value, or `None` if it holds no collection.
+/// The collection in `key` as an RDB value, or `None` if the key holds no collection.
 pub fn to_rdb(key: &KeyWriteSet) -> Option<Value> {
     let name = |element: &Element| element.name().to_vec();
     let value = |element: &Element| element.value().to_vec();
@@ -25,22 +25,23 @@ pub fn to_rdb(key: &KeyWriteSet) -> Option<Value> {
     })
 }
 
-/// Checks that `value` is within the limits on streams. Call it before [`from_rdb`].
+/// If `value` is a stream, checks that it is within Gyre's limits on the names of consumer groups and
+/// consumers. Call this function before [`from_rdb`].
 ///
 /// # Errors
-/// A group or consumer name is too long, or the copies of the consumer names, one of which is stored in each
-/// pending entry, would take too much space.
+/// If a group or consumer name is too long, or if the pending entries would take too much space, because each
+/// pending entry stores a copy of its consumer's name.
 pub fn check_restorable(value: &Value) -> Result<(), CollectionError> {
     let Value::Stream(stream) = value else { return Ok(()) };
     for group in &stream.groups {
         check_stream_name(&group.name)?;
         group.consumers.iter().try_for_each(|consumer| check_stream_name(&consumer.name))?;
     }
-    let owners = stream
+    let pending_consumers = stream
         .groups
         .iter()
         .flat_map(|group| group.pending.iter().filter_map(|pending| group.consumers.get(pending.consumer)));
-    check_pending(owners.map(|consumer| consumer.name.as_slice()))
+    check_pending(pending_consumers.map(|consumer| consumer.name.as_slice()))
 }
 
 /// Converts `value` to a collection that can be stored with [`replace_args`](crate::replace_args). `now` is
@@ -69,7 +70,8 @@ mod tests {
     use super::*;
     use crate::testing::Keyspace;
 
-    /// The dump of a key built by `commands`, and its dump after a `DUMP` and `RESTORE` round trip.
+    /// Builds a key by running `commands`, and copies it as `DUMP` and `RESTORE` would. Returns the RDB
+    /// values of the original and of the copy.
     fn dump_before_and_after_restore(commands: &[String]) -> (Option<Value>, Option<Value>) {
         let mut keys = Keyspace::default();
         commands.iter().for_each(|command| drop(keys.query(command)));

@@ -15,7 +15,8 @@ use rustc_apfloat::{Float, Round};
 const TEXT_BYTES_MAX: usize = 5 * 1024 - 1;
 /// Number of decimals printed before trailing zeros are removed.
 const DECIMALS: usize = 17;
-/// The biased exponent at which a `long double` equals its mantissa read as an integer.
+/// If the exponent field of a `long double` has this value, the number equals its 64-bit mantissa, read as an
+/// integer. It is the sum of the exponent bias and the number of fraction bits in the mantissa.
 const INTEGER_EXPONENT: i128 = 16_383 + 63;
 
 /// An operand of `INCRBYFLOAT`. Infinity can be parsed, but any sum with it is rejected.
@@ -36,8 +37,9 @@ impl Extended {
         let is_hexadecimal = unsigned.starts_with("0x");
         let exponent =
             unsigned.split_once(if is_hexadecimal { 'p' } else { 'e' }).map(|(_, exponent)| exponent);
-        // Unlike Redis, the parser of `rustc_apfloat` accepts `nan` and `1e`, so reject those here. It also
-        // requires an exponent in hexadecimal numbers, so `p0` is appended below if there is none.
+        // Unlike Redis, the parser of `rustc_apfloat` accepts `nan` and `1e`, so reject those here. That
+        // parser also requires an exponent in hexadecimal numbers, so `p0` is appended below if there is
+        // none.
         if !unsigned.starts_with(|first: char| first.is_ascii_digit() || first == '.')
             || exponent.is_some_and(|exponent| !exponent.ends_with(|last: char| last.is_ascii_digit()))
         {
@@ -81,7 +83,7 @@ fn fraction_text(mantissa: u128, shift: u32) -> String {
             let remainder = exact & (half | (half - 1));
             truncated + u128::from(remainder > half || remainder == half && truncated & 1 == 1)
         }
-        // `exact` has at most 121 bits, so after a larger shift the result rounds to zero.
+        // `exact` has at most 121 bits, so a shift by more than 121 bits gives a result that rounds to zero.
         _ => 0,
     };
     let text = format!("{scaled:018}");
@@ -104,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn text_is_accepted_as_in_redis() {
+    fn the_parser_accepts_and_rejects_the_same_inputs_as_redis() {
         let valid = "0 -0 +1 1. .5 1e5 1E-5 1.5e+3 inf -Infinity 007 0x10 -0X.8p-1 0xap+1 0x0p99999 0e99999 \
             1.1e4932 0x1p16383 2e-4951 0x1.1p-16446";
         for text in valid.split_whitespace() {
@@ -122,7 +124,7 @@ mod tests {
 
     /// Each line of the data file has two operands, and the sum that `redis-server` 7.0.15 returns on x86-64.
     #[test]
-    fn sums_print_as_in_redis() {
+    fn sums_are_formatted_as_in_redis() {
         include_str!("testdata/incrbyfloat.txt").lines().filter(|line| !line.starts_with('#')).for_each(
             |line| {
                 let mut columns = line.split_whitespace();

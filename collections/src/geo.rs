@@ -1,8 +1,8 @@
 //! Geospatial commands (`GEOADD` and others), which store positions as sorted set scores.
 //!
-//! A score is a 52-bit geohash that interleaves 26 bits each of longitude and latitude. The scores that share
-//! a prefix therefore form a rectangle on the map, called a *geohash cell*, and a search reads only the score
-//! ranges of a few such cells: see [`geohash`](crate::geohash).
+//! A score is a 52-bit geohash, which interleaves 26 bits of longitude with 26 bits of latitude. The scores
+//! that share a prefix therefore form a rectangle on the map, called a *geohash cell*, and a search reads
+//! only the score ranges of a few such cells: see [`geohash`](crate::geohash).
 
 use gyre_storage::Element;
 
@@ -85,11 +85,13 @@ fn geodist(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Col
     Ok(points.map_or(CollectionReply::Nil, |(one, other)| distance_reply(one.distance(other) / unit)))
 }
 
-/// `GEOHASH key member …`: an 11-character geohash for each member. The last character is always 0.
+/// `GEOHASH key member …`: an 11-character geohash for each member. As in Redis, the last character is always
+/// `0`, because a score has only enough bits for ten characters.
 fn geohash(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     let text = |point: Point| {
-        // Unlike scores, standard geohashes cover latitudes up to the poles.
+        // Scores cover latitudes only up to about ±85°, whereas standard geohashes cover ±90°, so the
+        // position must be encoded again.
         let bits = encode_geohash(point, 90.0) << 3;
         let digit = |at: u32| BASE32_DIGITS.get(usize::try_from(bits >> (50 - 5 * at) & 31).ok()?).copied();
         CollectionReply::Bytes((0..10).filter_map(digit).chain([b'0']).collect())
@@ -106,13 +108,14 @@ fn geopos(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Coll
     Ok(CollectionReply::Array(args.iter().map(pair).collect()))
 }
 
-/// `GEOSEARCH key FROMMEMBER member | FROMLONLAT longitude latitude BYRADIUS radius unit | BYBOX width height unit [options]`.
+/// `GEOSEARCH key center shape [options]`, where `center` is `FROMMEMBER member` or `FROMLONLAT longitude
+/// latitude`, and `shape` is `BYRADIUS radius unit` or `BYBOX width height unit`.
 fn geosearch(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     Ok(run_geosearch(key, args, None)?.reply)
 }
 
 /// `GEOSEARCHSTORE destination source …`, with the options of `GEOSEARCH`: the number of members found. With
-/// `STOREDIST`, the stored scores are distances.
+/// `STOREDIST`, the stored scores are the distances from the center instead of the positions.
 fn geosearchstore(keys: &[KeyWriteSet], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
     run_geosearch(source(keys)?, args.get(2..).unwrap_or_default(), Some(Scores::Positions))
 }
@@ -172,6 +175,7 @@ fn search_from_member(
 /// Finds the positions of the keys in the arguments of `GEORADIUS` or `GEORADIUSBYMEMBER`: `source … [STORE
 /// destination | STOREDIST destination]`. If several destinations are given, the last one is used.
 fn radius_keys(args: &[&[u8]]) -> Result<KeyPositions, CollectionError> {
+    // Options begin at index 4 at the earliest, after the `key member radius unit` of `GEORADIUSBYMEMBER`.
     let (mut destination, mut options) = (None, args.iter().enumerate().skip(4));
     while let Some((_, option)) = options.next() {
         if is(option, "STORE") || is(option, "STOREDIST") {
@@ -185,7 +189,7 @@ fn radius_keys(args: &[&[u8]]) -> Result<KeyPositions, CollectionError> {
     }
 }
 
-/// The single source key.
+/// The key that the command searches, which is the only element of `keys`.
 fn source(keys: &[KeyWriteSet]) -> Result<&KeyWriteSet, CollectionError> {
     keys.first().ok_or(CollectionError::SYNTAX)
 }
@@ -194,7 +198,7 @@ fn source(keys: &[KeyWriteSet]) -> Result<&KeyWriteSet, CollectionError> {
 #[derive(Clone, Copy, Debug)]
 enum Center {
     At(Point),
-    /// The search is to be centered on a member, but the key does not exist, so the result is empty.
+    /// The command names a member as the center, but the key does not exist. The search then finds nothing.
     MissingKey,
 }
 
@@ -223,9 +227,10 @@ struct Search {
     center: Option<Center>,
     /// The search area, and the number of meters in the distance unit that the command uses.
     shape: Option<(Shape, f64)>,
-    /// Whether the `STORE` and `STOREDIST` options with a destination are allowed.
+    /// Whether the options `STORE destination` and `STOREDIST destination` are allowed.
     may_store: bool,
-    /// The kind of scores to store, if the result is stored.
+    /// The kind of scores to store at the destination key. `None` if the command only replies with the
+    /// matches.
     store: Option<Scores>,
     with_distance: bool,
     with_hash: bool,
@@ -252,6 +257,8 @@ impl Search {
                 _ if is(option, "ASC") => self.is_descending = Some(false),
                 _ if is(option, "DESC") => self.is_descending = Some(true),
                 (_, [count, rest @ ..]) if is(option, "COUNT") => {
+                    // Checked first, because Redis replies with a different error if `count` is not an
+                    // integer.
                     integer(count)?;
                     self.count = Some(at_least(1, count, "ERR COUNT must be > 0")?);
                     args = rest;
@@ -346,9 +353,9 @@ impl Search {
             })
             .take(scan_limit)
             .collect();
-        // `COUNT` without `ANY` returns the nearest members.
-        let is_sorted = self.count.is_some() && !self.is_any;
-        if let Some(is_descending) = self.is_descending.or(is_sorted.then_some(false)) {
+        // `COUNT` without `ANY` returns the nearest members, so it implies `ASC` unless `DESC` was given.
+        let implies_asc = self.count.is_some() && !self.is_any;
+        if let Some(is_descending) = self.is_descending.or(implies_asc.then_some(false)) {
             found.sort_by(
                 |(_, _, one), (_, _, other)| {
                     if is_descending { other.total_cmp(one) } else { one.total_cmp(other) }
@@ -384,7 +391,7 @@ fn parse_point(longitude: &[u8], latitude: &[u8]) -> Result<Point, CollectionErr
     })
 }
 
-/// The length of a unit, in meters.
+/// Parses the name of a distance unit, and returns the length of that unit in meters.
 fn parse_unit(name: &[u8]) -> Result<f64, CollectionError> {
     match name.to_ascii_lowercase().as_slice() {
         b"m" => Ok(1.0),

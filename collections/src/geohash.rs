@@ -35,7 +35,7 @@ impl Point {
         is_on_map.then_some(Point { longitude, latitude })
     }
 
-    /// The center of the geohash cell with this score.
+    /// The point that `score` stands for: the center of the small rectangle whose points all have this score.
     pub(crate) fn from_score(score: f64) -> Point {
         let bits = truncate_to_u64(score);
         let cell_center = |bits: u64, max: f64| {
@@ -64,7 +64,8 @@ impl Point {
     }
 }
 
-/// Quantizes longitude and latitude and interleaves their bits, for latitudes within ±`latitude_max`.
+/// Quantizes the longitude and latitude of `point`, and interleaves their bits. The range of latitudes that
+/// is divided into steps is ±`latitude_max`.
 pub(crate) fn encode_geohash(point: Point, latitude_max: f64) -> u64 {
     let step = |degrees: f64, max: f64| truncate_to_u64((degrees + max) / (max * 2.0) * STEPS);
     spread(step(point.latitude, latitude_max)) | spread(step(point.longitude, LONGITUDE_MAX)) << 1
@@ -80,8 +81,9 @@ fn gather(bits: u64) -> u32 {
     (0..32).fold(0, |number, bit| number | u32::from(bits >> (2 * bit) & 1 == 1) << bit)
 }
 
-/// Truncates `number` to an integer as x86-64 does, with negative numbers in two's complement. Returns 0 if
-/// the result needs more than 64 bits.
+/// Truncates `number` to an integer, as a C cast does on x86-64, so that results match Redis's. Unlike with
+/// Rust's `as`, a negative number yields its two's complement. Returns 0 if the result needs more than 64
+/// bits.
 pub(crate) fn truncate_to_u64(number: f64) -> u64 {
     let (exponent, fraction) = (number.to_bits() >> 52, number.to_bits() & ((1 << 52) - 1));
     let mantissa = fraction | 1 << 52;
@@ -102,7 +104,8 @@ pub(crate) enum Shape {
 }
 
 impl Shape {
-    /// The distance of `point` from the center, or `None` if it is outside the shape.
+    /// The distance of `point` from `center`, or `None` if `point` is outside the shape when the shape is
+    /// centered on `center`.
     pub(crate) fn distance(self, center: Point, point: Point) -> Option<f64> {
         let distance = center.distance(point);
         let is_inside = match self {
@@ -120,9 +123,9 @@ impl Shape {
     pub(crate) fn covering_cells(self, center: Point) -> Vec<Range<f64>> {
         let bounding_box = self.bounds(center);
         // Start with one cell for the whole map. Repeatedly split each cell into four and keep the quarters
-        // that overlap the bounding box, until there would be too many. A cell is represented by its score
-        // prefix. The maximum longitude or latitude has the step number `STEPS`, which does not fit in `BITS`
-        // bits, so start with one extra bit.
+        // that overlap the bounding box, until a further split would give more than `CELLS_MAX` cells. A cell
+        // is represented by its score prefix. The maximum longitude or latitude has the step number `STEPS`,
+        // which does not fit in `BITS` bits, so the first cell spans `BITS + 1` bits of each coordinate.
         let (mut cells, mut lower_bits) = (vec![0], BITS + 1);
         while let Some(bits) = lower_bits.checked_sub(1) {
             let quarters = cells.iter().flat_map(|cell| (0..4).map(move |quarter| cell << 2 | quarter));
@@ -143,30 +146,35 @@ impl Shape {
             Shape::Circle { radius } => radius,
             Shape::Rectangle { width, height } => (width / 2.0).hypot(height / 2.0),
         };
+        // Count how often half the equator must be halved to reach the size of the shape. Each halving
+        // corresponds to one bit of each coordinate in the cell's score prefix.
         let mut halvings = 0;
         while size < HALF_EQUATOR && halvings <= BITS {
             (size, halvings) = (size * 2.0, halvings + 1);
         }
         let latitude = center.latitude.abs();
-        let extra_levels = 1 + u32::from(latitude > 66.0) + u32::from(latitude > 80.0);
-        let lower_bits = 2 * (BITS - halvings.saturating_sub(extra_levels).clamp(1, BITS));
+        // Like Redis, use a cell that is larger by one bit, or by two or three bits near the poles, where
+        // cells are narrower.
+        let extra_bits = 1 + u32::from(latitude > 66.0) + u32::from(latitude > 80.0);
+        let lower_bits = 2 * (BITS - halvings.saturating_sub(extra_bits).clamp(1, BITS));
         let cell = truncate_to_u64(center.score()) >> lower_bits;
         (cell << lower_bits) as f64..((cell + 1) << lower_bits) as f64
     }
 
     /// The bounding box of the shape.
     fn bounds(self, center: Point) -> Bounds {
-        let (width, height) = match self {
+        let (half_width, half_height) = match self {
             Shape::Circle { radius } => (radius, radius),
             Shape::Rectangle { width, height } => (width / 2.0, height / 2.0),
         };
         // Add a margin for rounding errors.
         let with_margin = |degrees: f64| degrees * 1.000_001 + 0.000_001;
-        let latitude_delta = with_margin((height / EARTH_RADIUS).to_degrees());
-        // A meter spans the most degrees of longitude at the edge nearest to a pole.
+        let latitude_delta = with_margin((half_height / EARTH_RADIUS).to_degrees());
+        // Degrees of longitude get shorter toward the poles, so compute the box's width in degrees at the
+        // edge that is nearest to a pole.
         let cos_latitude_min = (center.latitude.abs() + latitude_delta).min(LATITUDE_MAX).to_radians().cos();
         let sin_half_delta =
-            (width / EARTH_RADIUS / 2.0).min(std::f64::consts::FRAC_PI_2).sin() / cos_latitude_min;
+            (half_width / EARTH_RADIUS / 2.0).min(std::f64::consts::FRAC_PI_2).sin() / cos_latitude_min;
         let longitude_delta = with_margin(2.0 * sin_half_delta.min(1.0).asin().to_degrees());
         let steps = |center: f64, delta: f64, max: f64| {
             let step = |degrees: f64| truncate_to_u64((degrees.clamp(-max, max) + max) / (max * 2.0) * STEPS);
@@ -187,8 +195,8 @@ impl Shape {
 struct Bounds {
     /// The range of latitudes, or `None` if it is off the map.
     latitudes: Option<(u64, u64)>,
-    /// The range of longitudes, shifted by -360°, 0° and 360° to cover a box that crosses the antimeridian. A
-    /// shifted range that is off the map is `None`.
+    /// Three copies of the range of longitudes, shifted by -360°, 0° and 360°. Together they cover even a box
+    /// that crosses the antimeridian. A copy that is entirely off the map is `None`.
     longitudes: [Option<(u64, u64)>; 3],
 }
 
@@ -231,18 +239,24 @@ mod tests {
             prop_assert!(Point::from_score(point.score()).distance(point) < 0.6);
         }
 
-        /// Includes searches across the antimeridian and near the poles.
+        /// The generated cases include searches across the antimeridian and near the poles.
         #[test]
-        fn the_cells_cover_every_point_inside_the_shape(
-            center in points(), point in points(), near in 0.0..1.0f64, size in 0.0..8.0f64, is_circle: bool,
+        fn the_geohash_cells_of_a_search_cover_every_point_inside_its_shape(
+            center in points(),
+            point in points(),
+            fraction in 0.0..1.0f64,
+            size_exponent in 0.0..8.0f64,
+            is_circle: bool,
         ) {
-            let toward = |from: f64, to: f64| from + (to - from) * near.powi(9);
+            // `near` lies between `center` and `point`. The ninth power usually puts it close to `center`, so
+            // that it can fall inside even a small shape.
+            let toward = |from: f64, to: f64| from + (to - from) * fraction.powi(9);
             let near = Point {
                 longitude: toward(center.longitude, point.longitude),
                 latitude: toward(center.latitude, point.latitude),
             };
             let mirrored = Point { longitude: -near.longitude, ..near };
-            let size = 10f64.powf(size);
+            let size = 10f64.powf(size_exponent);
             let shape =
                 if is_circle { Shape::Circle { radius: size } } else { Shape::Rectangle { width: size, height: size } };
             let cells = shape.covering_cells(center);

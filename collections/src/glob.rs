@@ -9,7 +9,7 @@ const WILDCARD_PART_BYTES_MAX: usize = 512;
 /// onward are limited, because matching may scan them again for every byte of the text.
 ///
 /// # Errors
-/// The pattern is too long from its first `*` or `[` onward.
+/// If the part of the pattern that starts at the first `*` or `[` is too long.
 pub fn check(pattern: &[u8]) -> Result<(), CollectionError> {
     let mut rest = pattern;
     loop {
@@ -28,16 +28,19 @@ pub fn check(pattern: &[u8]) -> Result<(), CollectionError> {
 
 /// Whether all of `text` matches `pattern`.
 ///
-/// `*` matches any bytes, `?` one byte, and `[abc]`, `[a-z]` or `[^a]` one byte of a class; `\` escapes the
-/// next byte. An unclosed class extends to the end of the pattern. Matching is bytewise and case-sensitive.
+/// `*` matches any sequence of bytes, `?` one byte, and `[abc]`, `[a-z]` or `[^a]` one byte of a class; `\`
+/// escapes the next byte. An unclosed class extends to the end of the pattern. Matching is bytewise and
+/// case-sensitive.
 ///
-/// This function accepts the same patterns as Redis's `stringmatchlen`, but does not recurse. It backtracks
-/// only to the latest `*`, so it takes O(pattern × text) time and constant stack. To limit its recursion,
-/// Redis reports no match if a pattern needs more than 1,000 levels, one for each `*` (CVE-2024-31228). Such
-/// a pattern matches normally here.
+/// This function supports the same pattern syntax as Redis's `stringmatchlen`, but does not recurse. It
+/// backtracks only to the latest `*`, so it takes O(pattern × text) time and constant stack space. Redis
+/// recurses once for each `*`, and to avoid a stack overflow it reports no match if a pattern needs more than
+/// 1,000 levels of recursion (CVE-2024-31228). Such a pattern matches normally here.
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     // Remembering only the latest star suffices: a later star can consume anything that an earlier one could.
     let (mut pattern, mut text) = (pattern, text);
+    // Where to resume when backtracking: the pattern after the latest star, and the text after the bytes that
+    // this star has consumed so far.
     let mut star: Option<(&[u8], &[u8])> = None;
     loop {
         if let [b'*', rest @ ..] = pattern {
@@ -91,8 +94,8 @@ fn match_item(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     }
 }
 
-/// `rest` is the pattern after the `[` or `[^` that opens a class. Returns whether the class lists `byte`,
-/// and the remainder of the pattern after the closing `]`.
+/// Matches `byte` against a class, such as `[a-z]`. `rest` is the pattern after the `[` or `[^` that opens
+/// the class. Returns whether the class lists `byte`, and the remainder of the pattern after the closing `]`.
 fn match_class(mut rest: &[u8], byte: u8) -> Option<(bool, &[u8])> {
     let mut inside = false;
     loop {
@@ -186,7 +189,9 @@ mod tests {
         }
 
         #[test]
-        fn a_text_matches_itself_when_every_byte_is_escaped(text in prop::collection::vec(any::<u8>(), 0..30)) {
+        fn a_text_matches_the_pattern_formed_by_escaping_each_of_its_bytes(
+            text in prop::collection::vec(any::<u8>(), 0..30),
+        ) {
             let pattern: Vec<u8> = text.iter().flat_map(|byte| [b'\\', *byte]).collect();
             assert!(matches(&pattern, &text));
         }

@@ -38,8 +38,8 @@ fn hmset(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Colle
     put_all(key, args, "ERR wrong number of arguments for 'hmset' command").map(|_| CollectionReply::Ok)
 }
 
-/// Sets field-value pairs, and returns the number of fields added. `arity_error` is the error for a field
-/// without a value.
+/// Sets field-value pairs, and returns the number of fields added. `arity_error` is the error message to
+/// return if `args` is empty, or if the last field has no value.
 fn put_all(
     key: &mut KeyWriteSet,
     args: &[&[u8]],
@@ -120,9 +120,9 @@ fn hvals(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionReply, Collecti
 /// `HGETALL key`.
 fn hgetall(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
-    let mut all = Vec::with_capacity(2 * key.len(KIND));
-    key.iter(KIND, 0).for_each(|field| all.extend([name(field), value(field)]));
-    Ok(CollectionReply::Map(all))
+    let mut items = Vec::with_capacity(2 * key.len(KIND));
+    key.iter(KIND, 0).for_each(|field| items.extend([name(field), value(field)]));
+    Ok(CollectionReply::Map(items))
 }
 
 fn name(field: &Element) -> CollectionReply {
@@ -150,6 +150,7 @@ fn hincrby(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Col
 fn hincrbyfloat(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let &[field, increment] = args else { return Err(CollectionError::SYNTAX) };
     let increment = Extended::parse(increment).ok_or(CollectionError::NOT_A_FLOAT)?;
+    // Adding zero fails only if the increment is infinite, for which Redis has a separate error message.
     let increment =
         increment.checked_add(Extended::ZERO).ok_or(CollectionError::text("ERR value is NaN or Infinity"))?;
     key.check_kind(KIND)?;

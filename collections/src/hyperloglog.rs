@@ -1,14 +1,17 @@
-//! `PFADD`, `PFCOUNT` and `PFMERGE`: HyperLogLog cardinality estimation in 12 kB.
+//! `PFADD`, `PFCOUNT` and `PFMERGE`: cardinality estimation with a HyperLogLog, which takes 12 kB.
 //! [`gyre_storage::hyperloglog`] defines the format.
 //!
-//! In this module, a *register* is one of the small counters of a HyperLogLog, and not the cell of a string.
+//! In this module, *register* has the meaning that it has in the HyperLogLog literature: one of the small
+//! counters of which a HyperLogLog consists. It does not mean the cell that holds a key's string value, as it
+//! does elsewhere in Gyre. *Sketch* is another word for a HyperLogLog.
 
 use gyre_storage::hyperloglog::{HyperLogLog, HyperLogLogError, INDEX_BITS};
 
 use crate::{CollectionError, CollectionReply, KeyWriteSet, SingleKeyCommand};
 
-/// The number of bits of an element's hash that are not used for the register index. A register's maximum
-/// value is one more than this number.
+/// The number of bits of an element's hash that are not used for the register index. These bits determine the
+/// element's *rank* (see [`register_and_rank`]). A register holds the highest rank of its elements, which is
+/// at most `RANK_BITS + 1`.
 const RANK_BITS: u32 = 64 - INDEX_BITS;
 
 pub(crate) const COMMANDS: &[SingleKeyCommand] = &[
@@ -82,9 +85,9 @@ fn murmur(bytes: &[u8]) -> u64 {
 
 /// Estimates the cardinality by the method of Ertl 2017, "New cardinality estimation algorithms for
 /// HyperLogLog sketches", algorithm 6.
-fn estimate(registers: &HyperLogLog) -> u64 {
+fn estimate(sketch: &HyperLogLog) -> u64 {
     let mut counts = [0u32; 64];
-    for rank in registers.registers() {
+    for rank in sketch.registers() {
         if let Some(count) = counts.get_mut(usize::from(rank)) {
             *count += 1;
         }
@@ -147,12 +150,12 @@ mod tests {
 
     /// The encoded HyperLogLog of the strings `element N`, for each N in `numbers`.
     fn encode_range(numbers: std::ops::Range<u32>) -> Vec<u8> {
-        let mut all = HyperLogLog::default();
+        let mut sketch = HyperLogLog::default();
         for number in numbers {
             let (index, rank) = register_and_rank(format!("element {number}").as_bytes());
-            all.raise(index, rank);
+            sketch.raise(index, rank);
         }
-        all.into_bytes()
+        sketch.into_bytes()
     }
 
     #[test]
@@ -166,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_union_equals_adding_all_elements_to_one_hyperloglog() {
+    fn the_union_of_two_hyperloglogs_equals_one_hyperloglog_of_all_their_elements() {
         let (one, other, all) = (encode_range(1..700), encode_range(500..2_000), encode_range(1..2_000));
         assert_eq!(count(&[&one, &other]), count(&[&all]));
         assert_eq!(union(&[&one, &other]).map(HyperLogLog::into_bytes), Ok(all));
@@ -177,12 +180,12 @@ mod tests {
         // The string that Redis stores for `PFADD key a b c`.
         let sparse = b"HYLL\x01\0\0\0\0\0\0\0\0\0\0\x80\x60\xf3\x80\x50\xb1\x84\x4b\xfb\x80\x42\x5a";
         assert_eq!(count(&[sparse]), Ok(3));
-        let mut read = HyperLogLog::read(sparse).unwrap();
+        let mut sketch = HyperLogLog::read(sparse).unwrap();
         assert!(
             [b"a", b"c"]
                 .iter()
                 .map(|element| register_and_rank(*element))
-                .all(|(index, rank)| !read.raise(index, rank))
+                .all(|(index, rank)| !sketch.raise(index, rank))
         );
         assert_eq!(count(&[&sparse[..20]]), Err(HyperLogLogError::Corrupt.into()));
         assert_eq!(count(&[b"HYLL"]), Err(HyperLogLogError::WrongType.into()));

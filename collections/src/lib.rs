@@ -1,10 +1,10 @@
 //! Commands on hashes, sets, sorted sets, lists and streams, as pure functions of a key's elements.
 //!
-//! A single-key command that only reads runs on the node that received it, and one that may write runs on the
-//! key's primary. The command works on a [`KeyWriteSet`], which holds the key's elements and buffers the
-//! changes to them, and returns a reply. All of its changes become one row, which lists the changed elements
-//! ([`gyre_storage::Patch`]). If the compare-and-set of that row fails, the command runs again, so it must
-//! depend only on the `KeyWriteSet` and its arguments.
+//! A single-key command that only reads runs on the node that received it from the client. One that may write
+//! runs on the key's primary. In both cases, the command works on a [`KeyWriteSet`], which holds the key's
+//! elements and buffers the changes to them. All changes that the command makes become one row, which lists
+//! the changed elements ([`gyre_storage::Patch`]). If the compare-and-set of that row fails, the command runs
+//! again, so a command must depend only on its arguments and on the `KeyWriteSet`.
 //!
 //! A [multi-key command](MultiKeyCommand) runs on the node that received it. It reads its source keys without
 //! changing them, and may return a collection that the caller then stores at a destination key.
@@ -71,7 +71,9 @@ const COMMANDS: &[&[SingleKeyCommand]] = &[
 const MULTI_KEY_COMMANDS: &[&[MultiKeyCommand]] =
     &[algebra::COMMANDS, sorted_set::MULTI_KEY_COMMANDS, geo::MULTI_KEY_COMMANDS];
 
-/// Commands that may add data. All others are allowed even when the disk is full.
+/// The commands that may add data, and are therefore rejected when the disk is full. All other commands are
+/// allowed even then. A name of the form `command|subcommand` stands for a subcommand, and names that start
+/// with `gyre.` are internal commands.
 const DATA_ADDING_COMMANDS: &[&str] = &[
     "hset",
     "hsetnx",
@@ -108,9 +110,9 @@ pub fn find(name: &[u8]) -> Option<SingleKeyCommand> {
     commands.find(|command| command.name.as_bytes().eq_ignore_ascii_case(name)).copied()
 }
 
-/// Looks up a multi-key command by name, ignoring case. `GEORADIUS` and `GEORADIUSBYMEMBER` are both
-/// multi-key and single-key commands. The handler that this function returns supports all of their options,
-/// whereas the one that [`find`] returns rejects `STORE` and `STOREDIST`.
+/// Looks up a multi-key command by name, ignoring case. `GEORADIUS` and `GEORADIUSBYMEMBER` each exist in a
+/// multi-key form and in a single-key form. The handler that this function returns supports all of their
+/// options, whereas the one that [`find`] returns rejects `STORE` and `STOREDIST`.
 pub fn find_multi_key(name: &[u8]) -> Option<MultiKeyCommand> {
     let mut commands = MULTI_KEY_COMMANDS.iter().copied().flatten();
     commands.find(|command| command.name.as_bytes().eq_ignore_ascii_case(name)).copied()

@@ -1,6 +1,7 @@
-//! Limits on commands whose cost is the product of two sizes, such as the length of a value and the number of
-//! times that a request names it (`docs/limits.md`). A command checks these limits before it changes
-//! anything.
+//! Limits on commands whose cost is the product of two sizes, so that a small request could cause a huge
+//! reply or write (`docs/limits.md`). For example, the reply to an `HMGET` that repeats one field grows with
+//! the length of the field's value times the number of repetitions. A command checks these limits before it
+//! changes anything.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +12,7 @@ use crate::CollectionError;
 /// Maximum number of bytes that repetitions of the same elements may add to a reply. Redis has no such limit,
 /// and keeps building the reply until it runs out of memory.
 pub(crate) const REPEATED_REPLY_BYTES_MAX: usize = 128 << 20;
-/// Maximum length of a consumer group or consumer name, in bytes.
+/// Maximum length of the name of a stream's consumer group or consumer, in bytes.
 const STREAM_NAME_BYTES_MAX: usize = 1 << 10;
 
 /// Checks the size of a reply that contains `elements`. `reply_bytes` gives the size of one element in the
@@ -50,8 +51,9 @@ pub(crate) fn check_stream_name(name: &[u8]) -> Result<(), CollectionError> {
     Ok(())
 }
 
-/// Maximum number of stream entries that one command may assign to the consumer named `consumer`. Each
-/// pending entry stores a copy of that name, so a longer name allows fewer entries.
+/// Maximum number of stream entries that one command may assign to the consumer named `consumer`. Each entry
+/// that is assigned to a consumer but not yet acknowledged (a *pending entry*) stores a copy of that name, so
+/// a longer name allows fewer entries.
 pub(crate) fn pending_entries_max(consumer: &[u8]) -> usize {
     REPEATED_NAME_BYTES_MAX.checked_div(repeated_name_bytes(consumer, 1)).unwrap_or(usize::MAX)
 }

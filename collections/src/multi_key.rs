@@ -24,8 +24,9 @@ pub struct MultiKeyCommand {
 /// The positions of the keys among a command's arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyPositions {
-    /// The key that the result overwrites.
+    /// The position of the key that the result overwrites, if the command stores its result.
     pub destination: Option<usize>,
+    /// The positions of the keys that the command reads.
     pub sources: Range<usize>,
 }
 
@@ -33,7 +34,7 @@ pub struct KeyPositions {
 #[derive(Clone, Debug, PartialEq)]
 pub struct MultiKeyResult {
     pub reply: CollectionReply,
-    /// The new value of the destination key.
+    /// The new value of the destination key, or `None` if the command stores nothing.
     pub store: Option<NewCollection>,
 }
 
@@ -46,12 +47,12 @@ pub struct NewCollection {
 }
 
 impl MultiKeyResult {
-    /// A result that only replies and stores nothing.
+    /// A result that consists only of `reply`. Nothing is stored.
     pub(crate) fn reply_only(reply: CollectionReply) -> MultiKeyResult {
         MultiKeyResult { reply, store: None }
     }
 
-    /// A result that stores a new collection and replies with its size.
+    /// The result of a command that stores `elements` as a new collection, and replies with their number.
     pub(crate) fn store_and_count(
         kind: ElementKind,
         elements: impl Iterator<Item = (Vec<u8>, Vec<u8>)>,
@@ -64,17 +65,17 @@ impl MultiKeyResult {
     }
 }
 
-/// Key positions for `key …`.
+/// Finds the keys of a command whose arguments are `key …`, that is, only source keys.
 pub(crate) fn all_sources(args: &[&[u8]]) -> Result<KeyPositions, CollectionError> {
     Ok(KeyPositions { destination: None, sources: 0..args.len() })
 }
 
-/// Key positions for `destination key …`.
+/// Finds the keys of a command whose arguments are `destination key …`.
 pub(crate) fn destination_and_sources(args: &[&[u8]]) -> Result<KeyPositions, CollectionError> {
     Ok(KeyPositions { destination: Some(0), sources: args.len().min(1)..args.len() })
 }
 
-/// Key positions for `destination source`, followed by other arguments.
+/// Finds the keys of a command whose arguments begin with `destination source`, and contain no other keys.
 pub(crate) fn destination_and_one_source(args: &[&[u8]]) -> Result<KeyPositions, CollectionError> {
     if args.len() < 2 {
         Err(CollectionError::SYNTAX)

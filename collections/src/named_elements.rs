@@ -1,9 +1,9 @@
 //! A table of the commands that access only the elements (hash fields or members) named in their arguments.
-//! Such a command can run without loading all of a large collection.
+//! Such a command can run without loading the whole collection, which may be large.
 
 use gyre_storage::{ElementId, ElementKind};
 
-/// Which of a command's arguments are element names.
+/// Which of a command's arguments are element names. Only the arguments after the key are considered.
 #[derive(Clone, Copy, Debug)]
 enum NameArgs {
     /// The argument at this index.
@@ -13,7 +13,7 @@ enum NameArgs {
     /// The arguments after any leading [`OPTIONS`] form groups of this size, and the last argument of each
     /// group is a name. For example, `ZADD` takes groups of two: `score member`.
     LastOf(usize),
-    /// The first argument of each pair.
+    /// The arguments form pairs, such as `field value`, and the first argument of each pair is a name.
     FirstOfPair,
 }
 
@@ -46,8 +46,9 @@ const NAMED_ELEMENT_COMMANDS: &[(&str, ElementKind, NameArgs)] = &[
 /// Options of `ZADD` and `GEOADD`.
 const OPTIONS: [&str; 6] = ["nx", "xx", "gt", "lt", "ch", "incr"];
 
-/// The element IDs that the command `name` accesses with the arguments `args`, or a superset of them. Returns
-/// `None` if the command may access elements that its arguments do not name.
+/// Returns the IDs of the elements that the command `name` accesses when `args` are its arguments after the
+/// key. The result may also include IDs that the command does not access. Returns `None` if the command may
+/// access elements that its arguments do not name.
 pub fn named_element_ids(name: &[u8], args: &[&[u8]]) -> Option<Vec<ElementId>> {
     let is = |arg: &[u8], name: &str| arg.eq_ignore_ascii_case(name.as_bytes());
     let &(_, kind, names) = NAMED_ELEMENT_COMMANDS.iter().find(|(command, ..)| is(name, command))?;

@@ -56,8 +56,8 @@ pub(crate) fn sample_reply(
     })
 }
 
-/// Samples `count` elements without replacement, or returns all elements if the collection has at most
-/// `count`.
+/// Samples `count` elements without replacement, or returns all elements if the collection has no more than
+/// `count` of them.
 pub(crate) fn sample_distinct(key: &mut KeyWriteSet, kind: ElementKind, count: usize) -> Vec<Element> {
     let length = key.len(kind);
     if count >= length {
@@ -78,8 +78,8 @@ pub(crate) fn sample_distinct(key: &mut KeyWriteSet, kind: ElementKind, count: u
 }
 
 /// Samples `draws` elements with replacement. Returns no elements if the collection is empty. Fails if the
-/// sample would take more than [`REPEATED_REPLY_BYTES_MAX`], given that `bytes_of` is the size of an
-/// element's data.
+/// sample would need more than [`REPEATED_REPLY_BYTES_MAX`] bytes of memory. `bytes_of` returns the size of
+/// the data that an element adds to the reply.
 fn sample_with_replacement(
     key: &mut KeyWriteSet,
     kind: ElementKind,
@@ -107,6 +107,7 @@ mod tests {
     use super::*;
     use crate::testing::{empty_write_set, run};
 
+    /// A write set that holds a set of `length` members, and generates its random numbers from `seed`.
     fn set(seed: u32, length: u32) -> KeyWriteSet {
         let mut set = empty_write_set(seed);
         for member in 0..length {
@@ -121,7 +122,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn samples_have_the_requested_size_and_distinct_ones_have_no_duplicates(seed: u32, length in 0u32..40, count in 0usize..60) {
+        fn samples_have_the_expected_size_and_sample_distinct_returns_no_duplicates(
+            seed: u32, length in 0u32..40, count in 0usize..60
+        ) {
             let mut set = set(seed, length);
             let chosen = sample_distinct(&mut set, ElementKind::Set, count);
             prop_assert_eq!(chosen.len(), count.min(length as usize));
@@ -151,7 +154,7 @@ mod tests {
                 counts[element.name()[3] as usize] += 1;
             }
         }
-        assert!(counts.iter().all(|counts| (2_800..3_200).contains(counts)), "{counts:?}");
+        assert!(counts.iter().all(|count| (2_800..3_200).contains(count)), "{counts:?}");
     }
 
     #[test]

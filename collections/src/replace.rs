@@ -8,8 +8,8 @@ use crate::{CollectionError, CollectionReply, End, KeyWriteSet, NewCollection, S
 
 pub(crate) const COMMANDS: &[SingleKeyCommand] = &[SingleKeyCommand { name: "gyre.replace", run: replace }];
 
-/// Builds the arguments of `gyre.replace` that set a key to `collection` with `expiry`. With
-/// `only_if_absent`, the command leaves an existing key unchanged.
+/// Builds the arguments for a `gyre.replace` command that stores `collection` at a key and sets the key's
+/// expiry to `expiry`. If `only_if_absent` is true, the command leaves an existing key unchanged.
 pub fn replace_args(
     only_if_absent: bool,
     expiry: Option<UnixMillis>,
@@ -22,8 +22,12 @@ pub fn replace_args(
     head.into_iter().chain(elements).collect()
 }
 
-/// `gyre.replace key condition expiry kind [name value …]`, as built by [`replace_args`]. Replies OK, or nil
-/// if the key exists and `condition` is `nx`.
+/// `gyre.replace key condition expiry kind [name value
+/// …]`, as built by [`replace_args`]. `condition` is `nx` or empty, `expiry` is a Unix time in milliseconds
+/// or empty, and `kind` is the one-byte code of an [`ElementKind`].
+///
+/// If `condition` is `nx` and the key exists, the reply is nil. Otherwise the reply is OK, unless the key
+/// holds a string. In that case the command fails with `WRONGTYPE`, and the caller must delete the key first.
 fn replace(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let [condition, expiry, kind, elements @ ..] = args else { return Err(CollectionError::SYNTAX) };
     let kind = kind.first().and_then(|code| ElementKind::from_code(*code)).ok_or(CollectionError::SYNTAX)?;

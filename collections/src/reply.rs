@@ -9,7 +9,7 @@ use gyre_storage::varint;
 pub enum CollectionReply {
     /// A null value.
     Nil,
-    /// A null array.
+    /// A null array. RESP2 distinguishes it from a null value, but RESP3 does not.
     NilArray,
     Ok,
     Integer(i64),
@@ -20,10 +20,11 @@ pub enum CollectionReply {
     /// RESP2.
     Decimal(Vec<u8>),
     Array(Vec<CollectionReply>),
-    /// Alternating names and values.
+    /// A map, given as alternating names and values.
     Map(Vec<CollectionReply>),
     Set(Vec<CollectionReply>),
-    /// Alternating names and values: nested pairs in RESP3, a flat array in RESP2.
+    /// A list of pairs, given as alternating names and values. It is sent as an array of two-element arrays
+    /// in RESP3, and as a flat array in RESP2.
     Pairs(Vec<CollectionReply>),
 }
 
@@ -49,16 +50,16 @@ impl CollectionError {
     }
 }
 
-/// The bytes are not a valid encoded reply.
+/// The error of [`CollectionReply::decode`]: its input is not a valid encoded reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MalformedReply;
 
-/// Maximum nesting depth of a reply that is being decoded. No valid reply is deeper, so this only rejects
-/// malicious input.
+/// Maximum nesting depth of a reply that is being decoded. No valid reply is deeper, so the limit rejects
+/// only malicious input.
 const DEPTH_MAX: usize = 8;
 
 impl CollectionReply {
-    /// An integer reply with a count.
+    /// An integer reply whose value is `count`.
     pub fn count(count: usize) -> CollectionReply {
         CollectionReply::Integer(i64::try_from(count).unwrap_or(i64::MAX))
     }
@@ -68,12 +69,12 @@ impl CollectionReply {
         CollectionReply::Bytes(bytes.to_vec())
     }
 
-    /// An integer reply of 1 or 0.
+    /// An integer reply: 1 if `flag` is true, and 0 otherwise.
     pub fn flag(flag: bool) -> CollectionReply {
         CollectionReply::Integer(flag.into())
     }
 
-    /// The memory that the reply takes, in bytes.
+    /// The amount of memory that the reply occupies, in bytes.
     pub fn memory_bytes(&self) -> usize {
         size_of::<CollectionReply>()
             + match self {
@@ -129,8 +130,8 @@ impl CollectionReply {
     }
 }
 
-/// Decodes one reply from the start of `rest`, and advances `rest` past it. The reply may be nested at most
-/// `levels_left` deep.
+/// Decodes one reply from the start of `rest`, and advances `rest` past it. Returns `None` if the reply is
+/// malformed, or is nested more than `levels_left` levels deep.
 fn take_reply(rest: &mut &[u8], levels_left: usize) -> Option<CollectionReply> {
     let (&code, after) = rest.split_first()?;
     *rest = after;

@@ -1,8 +1,8 @@
 //! `HSCAN`, `SSCAN`, `ZSCAN`.
 //!
 //! Elements are returned in the order of their element IDs, which are hashes of their names, and the cursor
-//! is a prefix of the next element's ID. The server therefore keeps no state between calls, and a full scan
-//! returns every element that exists from the start of the scan to its end.
+//! consists of the upper bits of the next element's ID. The server therefore keeps no state between calls,
+//! and a full scan returns every element that exists for the whole duration of the scan.
 
 use gyre_storage::{Element, ElementId, ElementKind};
 
@@ -17,8 +17,9 @@ pub(crate) const COMMANDS: &[SingleKeyCommand] = &[
 
 /// Collections with at most this many elements are returned in one call, as in Redis.
 const SINGLE_CALL_LEN_MAX: usize = 128;
-/// A cursor is the upper 52 bits of an element ID, because clients may parse the cursor as a 64-bit float,
-/// which would round a much larger number. Elements that share these bits are returned together.
+/// Shifting a 128-bit element ID right by this many bits yields its cursor. A cursor has only 52 bits because
+/// clients may parse it as a 64-bit float, which cannot represent much larger integers exactly. Elements
+/// whose IDs yield the same cursor are returned by the same call.
 const CURSOR_SHIFT: u32 = 128 - 52;
 const BAD_CURSOR: CollectionError = CollectionError::text("ERR invalid cursor");
 
@@ -37,6 +38,8 @@ fn zscan(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Colle
     scan(key, ElementKind::SortedSet, args, |member| Some(score::text(member.score())))
 }
 
+/// Implements the three commands. `value_of` returns the value that follows an element's name in the reply,
+/// or `None` if the reply contains only names.
 fn scan(
     key: &KeyWriteSet,
     kind: ElementKind,
@@ -103,7 +106,8 @@ impl<'a> Options<'a> {
     }
 }
 
-/// Parses an unsigned integer like C's `strtoul`: an empty string is 0, and -1 is the maximum.
+/// Parses a cursor in the same way as C's `strtoul`: an empty string is 0, and a negative number wraps
+/// around, so that -1 is `u64::MAX`.
 fn parse_cursor(arg: &[u8]) -> Result<u64, CollectionError> {
     // Redis treats the argument as a C string, which ends at the first zero byte.
     let (is_negative, digits) = match arg.split(|byte| *byte == 0).next().unwrap_or_default() {
@@ -174,7 +178,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_scan_returns_every_member_that_exists_throughout(length in 0u32..600, count in 1usize..200, changes: Vec<(u32, bool)>) {
+        fn a_scan_returns_every_member_that_exists_throughout_the_scan(
+            length in 0u32..600, count in 1usize..200, changes: Vec<(u32, bool)>
+        ) {
             let mut set = empty_write_set(1);
             for member in 0..length {
                 set.put(ElementKind::Set, &member.to_be_bytes(), b"");

@@ -12,13 +12,14 @@ pub(crate) fn text(score: f64) -> Vec<u8> {
     if score.fract() == 0.0 && score.abs() <= 2f64.powi(62) {
         return format!("{score:.0}").into_bytes();
     }
-    // This yields scientific notation, such as `-1.25e-7`, or else `inf` or `-inf`.
+    // `text` is in scientific notation, such as `-1.25e-7`, unless the score is `inf` or `-inf`.
     let text = format!("{score:e}");
     let Some((digits, exponent)) = text.split_once('e') else { return text.into_bytes() };
     let exponent: i32 = exponent.parse().unwrap_or_default();
     let decimals = digits.split_once('.').map_or(0, |(_, decimals)| decimals.len());
-    // The power of ten that the last digit stands for: -9 in the example above.
+    // The place value of the last digit, as a power of ten. For `-1.25e-7`, this is -9.
     let last_digit_exponent = exponent - i32::try_from(decimals).unwrap_or_default();
+    // Choose between plain and scientific notation by the same thresholds as Redis.
     let omits_exponent = if last_digit_exponent < 0 {
         last_digit_exponent > -7 || exponent.abs() < 4
     } else {

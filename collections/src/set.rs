@@ -56,6 +56,7 @@ fn smembers(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionReply, Colle
     Ok(CollectionReply::Set(key.iter(KIND, 0).map(name).collect()))
 }
 
+/// The name of `member`, as a reply.
 fn name(member: &Element) -> CollectionReply {
     CollectionReply::bytes(member.name())
 }
@@ -85,6 +86,7 @@ fn srandmember(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply,
     if args.len() > 1 {
         return Err(CollectionError::SYNTAX);
     }
+    // Set members have no values, so there is no option like `WITHVALUES` whose name could be passed here.
     sample_reply(key, KIND, args, "", name)
 }
 

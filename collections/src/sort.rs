@@ -27,47 +27,53 @@ pub struct SortOptions {
     /// The destination key of `STORE`. The key is set to a list of the resulting values, or is deleted if the
     /// result is empty. Missing values are stored as empty strings.
     pub store: Option<Vec<u8>>,
-    /// Whether a script runs the command. If so, the members of a set are returned in lexicographic order
-    /// even if `BY` disables sorting, so that the script is deterministic.
+    /// Whether the command was called by a script. If so, the members of a set are returned in lexicographic
+    /// order even if `BY` disables sorting, so that the script is deterministic.
     pub is_for_script: bool,
 }
 
 /// What the elements are sorted by.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 enum By {
+    /// The element itself. This applies if there is no `BY` option.
     #[default]
     Element,
-    /// Do not sort.
+    /// The elements are not sorted, because the `BY` pattern has no `*`.
     Nothing,
+    /// The value that is looked up for the element with this pattern.
     Value(Pattern),
 }
 
 /// What one `GET` option returns for each element.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Get {
+    /// The element itself (`GET #`).
     Element,
-    /// A pattern without `*`, which always yields nil.
+    /// Always nil, because the pattern has no `*`.
     Nothing,
+    /// The value that is looked up for the element with this pattern.
     Value(Pattern),
 }
 
 /// A key name in which `*` stands for the element, optionally followed by `->` and a hash field.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Pattern {
+    /// The part of the key name before the `*`.
     before: Vec<u8>,
+    /// The part of the key name after the `*`.
     after: Vec<u8>,
     field: Option<Vec<u8>>,
 }
 
-/// Names a value that the caller must read: the string at `key`, or `field` of the hash at `key`. A key of
-/// another type counts as missing.
+/// A *lookup*, which identifies a value that the caller must read: the string at `key`, or `field` of the
+/// hash at `key`. A key of another type counts as missing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SortLookup {
     pub key: Vec<u8>,
     pub field: Option<Vec<u8>>,
 }
 
-/// The sorted elements within `LIMIT`.
+/// The sorted elements that remain after `LIMIT` has been applied, and the `GET` options to apply to them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SortResult {
     elements: Vec<Vec<u8>>,
@@ -114,8 +120,8 @@ impl SortOptions {
         Ok(options)
     }
 
-    /// The lookups of the values to sort by, one for each element of the list, set or sorted set. Empty
-    /// unless the command has a `BY` pattern with `*`.
+    /// Returns one lookup for each element of `source`, which identifies the value to sort that element by.
+    /// The result is empty unless the command has a `BY` pattern with `*`.
     pub fn lookups(&self, source: &KeyWriteSet) -> Vec<SortLookup> {
         match (&self.by, kind(source)) {
             (By::Value(pattern), Ok(kind)) => {
@@ -136,8 +142,8 @@ impl SortOptions {
         }
     }
 
-    /// Sorts `source`. `weights` are the values that the caller has read for [`SortOptions::lookups`], in the
-    /// same order.
+    /// Sorts `source`. The value by which an element is sorted is called its *weight*. `weights` are the
+    /// values that the caller has read for [`SortOptions::lookups`], in the order of those lookups.
     pub fn run(
         &self,
         source: &KeyWriteSet,
@@ -174,7 +180,8 @@ impl SortOptions {
         SortResult { elements: elements.map(<[u8]>::to_vec).collect(), get: self.get.clone() }
     }
 
-    /// Sorts by numeric weight, then by element. A missing weight counts as 0.
+    /// Sorts `(weight, element)` pairs by the numeric value of the weight, and returns the elements. Elements
+    /// with equal weights are ordered lexicographically. A missing weight counts as 0.
     fn sort_by_number<'a>(
         &self,
         pairs: impl Iterator<Item = (Option<&'a [u8]>, &'a [u8])>,
@@ -190,7 +197,7 @@ impl SortOptions {
         }))
     }
 
-    /// Sorts the elements by weight. The sort is stable.
+    /// Sorts `(weight, element)` pairs by weight, and returns the elements. The sort is stable.
     fn sort<'a, W>(
         &self,
         pairs: impl Iterator<Item = (W, &'a [u8])>,
@@ -206,8 +213,8 @@ impl SortOptions {
 }
 
 impl SortResult {
-    /// The memory that `GET` options add to [`SortResult::lookups`] and [`SortResult::values`], in bytes,
-    /// excluding the values that are looked up.
+    /// The additional memory that [`SortResult::lookups`] and [`SortResult::values`] allocate because of the
+    /// `GET` options, in bytes, excluding the values that are looked up.
     pub fn bytes_for_get_options(&self) -> usize {
         let (count, element_bytes) = (self.elements.len(), self.elements.iter().map(Vec::len).sum());
         let bytes = self.get.iter().map(|get| match get {
@@ -232,7 +239,7 @@ impl SortResult {
     }
 
     /// The values to return or store. `looked_up` are the values that the caller has read for
-    /// [`SortResult::lookups`], in the same order.
+    /// [`SortResult::lookups`], in the order of those lookups.
     pub fn values(self, looked_up: Vec<Option<Vec<u8>>>) -> Vec<Option<Vec<u8>>> {
         if self.get.is_empty() {
             return self.elements.into_iter().map(Some).collect();
@@ -270,12 +277,14 @@ impl Pattern {
         Some(Pattern { before: before.to_vec(), after: after.to_vec(), field: field.map(<[u8]>::to_vec) })
     }
 
-    /// The memory for the lookups of `count` elements with a total length of `element_bytes`.
+    /// The number of bytes needed to hold the [`SortLookup`]s for `count` elements whose lengths add up to
+    /// `element_bytes`.
     fn lookups_bytes(&self, count: usize, element_bytes: usize) -> usize {
         let pattern_bytes = self.before.len() + self.after.len() + self.field.as_ref().map_or(0, Vec::len);
         count.saturating_mul(size_of::<SortLookup>() + pattern_bytes).saturating_add(element_bytes)
     }
 
+    /// The lookup that results from replacing `*` with `element`.
     fn substitute(&self, element: &[u8]) -> SortLookup {
         SortLookup { key: [&self.before, element, &self.after].concat(), field: self.field.clone() }
     }

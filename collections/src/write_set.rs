@@ -1,4 +1,8 @@
-//! The write set of one key: a command's view of the key, including its own uncommitted changes.
+//! The write set of one key: a command's view of the key, including the command's uncommitted changes.
+//!
+//! Each element of a collection is identified by an [`ElementId`], which consists of the element's kind and a
+//! 128-bit number (`raw`). For a hash field, or a member of a set or sorted set, that number is a hash of the
+//! name. For a list element or a stream entry, it determines the element's place in the order.
 
 mod overlay;
 
@@ -17,17 +21,19 @@ use overlay::Overlay;
 /// writes.
 const UNCOMMITTED: Version = Version { hlc: Hlc(u64::MAX), node: u64::MAX };
 
-/// A list is ordered by element ID. The upper 64 bits of an ID are the element's *position*, and for a pushed
-/// element the lower 64 bits are the actor ID. A push derives the position from the current time in
-/// milliseconds, shifted left by this many bits, which leaves room for 2^16 pushes per millisecond.
+/// A list is ordered by element ID. The upper 64 bits of an ID are the element's *position*. If the element
+/// was added by a push, the lower 64 bits are the [actor ID](actor) of the node that pushed it. A push
+/// derives the position from the current time in milliseconds, shifted left by this many bits, which leaves
+/// room for 2^16 pushes per millisecond.
 const LIST_ID_TIME_SHIFT: u32 = 16;
 /// An element is inserted between two list elements only if their IDs differ by at least this much. In a
 /// smaller gap, two nodes that insert concurrently might choose the same ID.
 const ID_GAP_MIN: u128 = 1 << 32;
 /// Number of elements fetched at a time when iterating backward.
 const REVERSE_BLOCK_LEN: usize = 64;
-/// How often [`KeyWriteSet::random`] draws from the key's original elements, in search of one that has not
-/// been removed. After that it draws from a copy with the changes applied, which is expensive to build.
+/// The maximum number of times that [`KeyWriteSet::random`] draws from the elements that the key had before
+/// any change, in search of one that has not been removed. If all attempts fail, it draws from a copy of the
+/// elements that has the changes applied. That copy is expensive to build.
 const RANDOM_ATTEMPTS_MAX: usize = 8;
 
 /// An end of a list.
@@ -44,11 +50,11 @@ impl End {
     }
 }
 
-/// The bit position of the primary rank in an actor ID.
+/// The bit position of the primary rank in an actor ID. [`actor`] explains both terms.
 const ACTOR_RANK_SHIFT: u32 = 60;
 
-/// Builds the *actor ID* under which a node modifies a collection. Its top four bits are `primary_rank`, and
-/// the rest are the lower bits of `writer_id`.
+/// Builds an *actor ID*, which identifies a node as the author of changes to a collection. The top four bits
+/// of the ID are `primary_rank`, and the other 60 bits are the lower bits of `writer_id`.
 ///
 /// `writer_id` is a random number that identifies the node's writes. The node changes it on every start, and
 /// after a write with an unknown outcome. `primary_rank` is the node's position in the key's preference list
@@ -63,8 +69,8 @@ pub fn actor(writer_id: u64, primary_rank: usize) -> u64 {
 #[derive(Clone, Copy, Debug)]
 pub struct CommandEnv {
     pub now: UnixMillis,
-    /// The actor ID of the node that runs the command, from [`actor`]. It ensures that elements that two
-    /// nodes add to a list or stream concurrently get different element IDs.
+    /// The actor ID of the node that runs the command, from [`actor`]. If two nodes add elements to a list or
+    /// stream concurrently, their actor IDs ensure that the elements get different IDs.
     pub actor: u64,
     /// The seed of the command's random numbers.
     pub random_seed: u64,
@@ -74,7 +80,7 @@ pub struct CommandEnv {
 #[derive(Clone, Debug)]
 pub struct KeyWriteSet {
     elements: Overlay,
-    /// The key's record, if it holds a string.
+    /// The key's record if the key holds a string, and `None` otherwise.
     string: Option<Record>,
     env: CommandEnv,
     /// The expiry before any change.
@@ -84,7 +90,8 @@ pub struct KeyWriteSet {
 }
 
 impl KeyWriteSet {
-    /// Creates an empty write set for a key that holds `string` or `elements`.
+    /// Creates a write set without changes. `elements` are the key's current elements, and `string` is the
+    /// key's record if the key holds a string.
     pub fn new(elements: Elements, string: Option<Record>, env: CommandEnv) -> KeyWriteSet {
         let (expiry, elements) = (elements.expiry(), Overlay::new(elements));
         KeyWriteSet { elements, string, env, expiry, new_expiry: None }
@@ -96,8 +103,8 @@ impl KeyWriteSet {
         let (mut patch, mut watermarks) = (Patch::default(), BTreeMap::new());
         let stream_watermarks = self.stream_watermarks();
         for (id, element) in self.elements.changed() {
-            // A trim watermark removes all elements up to a position, without a tombstone for each. Only the
-            // actor that pushed an element may remove it that way.
+            // A trim watermark removes all elements up to a position, so that they need no individual
+            // tombstones. Only the actor that pushed a list element may remove it with a watermark.
             let is_own = id.kind == ElementKind::List && id.halves().1 == self.env.actor;
             if let Some(element) = element {
                 patch.put(id, element.name(), element.value());
@@ -120,8 +127,8 @@ impl KeyWriteSet {
         patch
     }
 
-    /// The trim watermarks that can replace a stream's tombstones, if this command removed anything from the
-    /// stream.
+    /// The new trim watermarks that can replace a stream's tombstones. There are none unless this write set
+    /// has removed entries or metadata from the stream.
     fn stream_watermarks(&self) -> Vec<StreamTrim> {
         let has_removals = |kind: &ElementKind| {
             let mut changed = self.elements.changed();
@@ -164,22 +171,22 @@ impl KeyWriteSet {
     }
 
     /// Must be called after each command. If the command has removed the key's last element, the key no
-    /// longer exists. Its expiry is then cleared, so that it does not apply to what later commands write to
-    /// the key.
+    /// longer exists. This method then clears the key's expiry, so that the old expiry does not apply to what
+    /// later commands write to the key.
     pub fn finish_command(&mut self) {
         if self.is_absent() && self.new_expiry.unwrap_or(self.expiry).is_some() {
             self.new_expiry = Some(None);
         }
     }
 
-    /// The command's current time.
+    /// The time at which the command runs.
     pub fn now(&self) -> UnixMillis {
         self.env.now
     }
 
     /// The next pseudorandom number below `bound`, which must not be 0.
     pub fn random_below(&mut self, bound: usize) -> usize {
-        // Steele, Lea, Flood 2014 (SplitMix64).
+        // This is the SplitMix64 generator (Steele, Lea and Flood, 2014).
         self.env.random_seed = self.env.random_seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut bits = self.env.random_seed;
         bits = (bits ^ bits >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -274,7 +281,8 @@ impl KeyWriteSet {
         self.elements.get(id)
     }
 
-    /// Number of elements of the same kind as `id` that have a lower ID.
+    /// Number of elements of the same kind as `id` that have a lower ID. This is the index that `id` has, or
+    /// would have, in [`KeyWriteSet::iter`]. It is unrelated to the primary rank.
     pub fn rank_of(&self, id: ElementId) -> usize {
         self.elements.all().rank_of(id)
     }
@@ -288,7 +296,8 @@ impl KeyWriteSet {
         !existed
     }
 
-    /// Adds a member that has no value, unless the member exists. Returns whether it was added.
+    /// Adds a member with an empty value, unless a member named `name` already exists. Returns whether it was
+    /// added.
     pub fn add(&mut self, kind: ElementKind, name: &[u8]) -> bool {
         let id = ElementId::named(kind, name);
         let is_new = self.elements.get(id).is_none();
@@ -367,7 +376,7 @@ impl KeyWriteSet {
         self.put(ElementKind::SortedSet, name, &score::encode(score))
     }
 
-    /// Iterates over a sorted set in order of score and name, from `index`.
+    /// Iterates over a sorted set in order of score and then name, starting at `index`.
     pub fn by_score(&self, index: usize) -> impl Iterator<Item = &Element> + Clone {
         self.elements.all().by_score(index)
     }
@@ -415,16 +424,16 @@ impl KeyWriteSet {
             self.relabel_around(index);
             return self.insert(index, value);
         }
-        // Another node may insert into the same gap concurrently. Add an offset that depends on the actor ID
-        // to the midpoint, so that the two nodes choose different IDs.
+        // Another node may insert into the same gap concurrently. So that the two nodes choose different IDs,
+        // each shifts the midpoint of the gap by an offset that depends on its actor ID.
         let raw_id = before + gap / 2 + u128::from(self.env.actor) % (gap / 4);
         self.put_in_list(raw_id, value);
     }
 
     /// *Relabels* the list elements around `index`: gives them new, evenly spaced IDs, so that there is room
-    /// to insert between them. The window of relabeled elements doubles until its ID range is wide enough.
-    /// The more elements the window has, the wider the gaps must be, so an expensive relabeling makes room
-    /// for many inserts.
+    /// to insert between them. The function starts with a few elements on each side of `index`, and doubles
+    /// their number until their range of IDs allows wide enough gaps. The more elements are relabeled, the
+    /// wider the required gaps are, so an expensive relabeling also makes room for many later inserts.
     fn relabel_around(&mut self, index: usize) {
         let length = self.len(ElementKind::List);
         let mut width = 8;
@@ -434,7 +443,8 @@ impl KeyWriteSet {
             let count = moved.len() as u128;
             let raw_id =
                 |index: usize| self.iter(ElementKind::List, index).next().map(|element| element.id.raw);
-            // The ID space beyond the ends of a list is effectively unlimited.
+            // There are practically unlimited unused IDs beyond the ends of a list. If the relabeled elements
+            // include the first or the last one, extend their ID range by `margin` at that end.
             let margin = (count + 1) * count * ID_GAP_MIN * 4;
             let low = first.checked_sub(1).and_then(raw_id);
             let low =

@@ -1,8 +1,10 @@
-"""The redis-py reader of client_cache.py: reads two keys through the client-side cache until standard input is closed.
+"""Reads two keys repeatedly through the client-side cache of redis-py, until standard input is closed.
+
+compat/client_cache.py starts this script to measure how long the cache returns stale values.
 
 The key `cache:busy` is written frequently. Whenever its value changes, this script prints the previous value
 and the times at which that value was first and last read, in milliseconds since the Unix epoch. The key
-`cache:quiet` never changes. At the end, the script prints how often it has read that key.
+`cache:quiet` never changes. At the end, the script prints how many times it has read that key.
 """
 
 import select

@@ -5,7 +5,8 @@ RESP3, sends all requests for a node over one connection, and returns strings as
 
 A runner is a program that runs test cases with one client (see `compat/README.md`). Each case receives a `job`
 (`harness.runner.Job`), which holds the settings of the run: for example, `job.entry` is the address of the
-node to connect to, and `job.many` is the number of keys or commands in bulk cases.
+node to connect to, and `job.many` is the size of the cases that use many keys or commands.
+Throughout this file, `r` is the client under test.
 """
 
 import asyncio
@@ -29,7 +30,7 @@ NX, XX = ConditionalChange.ONLY_IF_DOES_NOT_EXIST, ConditionalChange.ONLY_IF_EXI
 
 @contextlib.asynccontextmanager
 async def client(job, address=None, database=None):
-    """Opens the kind of client that `job.client` specifies, and closes it on exit."""
+    """Opens the kind of client that `job.client` specifies, and closes it when the `with` block ends."""
     host, port = split_address(address or job.entry)
     retry = BackoffStrategy(num_of_retries=5, factor=20, exponent_base=2)
     options = {"request_timeout": TIMEOUT_MS, "reconnect_strategy": retry, "client_name": "compat"}
@@ -101,9 +102,9 @@ async def set_case(job):
         equal(await r.pexpiretime(key), expires_at * 1000 + 7)
         equal(await r.set(key, "6", expiry=ExpirySet(ExpiryType.KEEP_TTL, None)), "OK")
         equal(await r.pexpiretime(key), expires_at * 1000 + 7, "PEXPIRETIME after KEEPTTL")
-        equal(await r.set(key, "7", conditional_set=NX), None, "SET NX of a present key")
+        equal(await r.set(key, "7", conditional_set=NX), None, "SET NX of an existing key")
         equal(await r.set(key, "8", conditional_set=XX), "OK")
-        equal(await r.ttl(key), -1, "TTL after a plain SET")
+        equal(await r.ttl(key), -1, "TTL after a SET without an expiry")
         equal(await r.set(key, "9", return_old_value=True), b"8")
         equal(await r.set(key, "10", conditional_set=NX, return_old_value=True), b"9")
         equal(await r.set(key, "11", XX, millis(50_000), True), b"9")
@@ -145,17 +146,17 @@ async def strings_case(job):
 
 
 async def collections_case(job):
-    """Commands on hashes, sets, sorted sets and lists, and generic key commands such as TYPE and EXPIRE on them."""
+    """Hash, set, sorted set and list commands, and generic commands such as TYPE and EXPIRE on such keys."""
     names = ("hash", "set", "zset", "list")
     keys = [job.key("collections", name) for name in names]
     async with client(job) as r:
-        for check_type, key in zip((hashes, sets, sorted_sets, lists), keys):
-            await check_type(r, key, f"{key}:other")
+        for test_commands, key in zip((hashes, sets, sorted_sets, lists), keys):
+            await test_commands(r, key, f"{key}:other")
         equal([await r.type(key) for key in keys], [name.encode() for name in names])
         equal(await r.expire(keys[0], 100), True)
         between(await r.ttl(keys[0]), 98, 100, "TTL of a hash")
         await raises(r.get(keys[0]), "Operation against a key holding the wrong kind of value")
-        equal(await r.rpop(keys[3]), b"e", "the last element")
+        equal(await r.rpop(keys[3]), b"e", "RPOP of the only remaining element")
         equal(await r.exists([keys[3]]), 0, "EXISTS of an emptied list")
         equal(await r.delete([*keys, *(f"{key}:other" for key in keys)]), 6)
 
@@ -234,7 +235,7 @@ async def binary_case(job):
 
 
 async def empty_case(job):
-    """An empty string is distinct from the nil of a missing key."""
+    """An empty string is distinct from nil, which is the reply for a missing key."""
     key = job.key("empty")
     async with client(job) as r:
         equal(await r.get(key), None)
@@ -246,7 +247,7 @@ async def empty_case(job):
 
 
 async def unicode_case(job):
-    """Keys and values outside ASCII."""
+    """Keys and values may contain non-ASCII characters."""
     async with client(job) as r:
         for name in ("ключ", "鍵", "🔑 clé", "a\u0301"):
             key = job.key("unicode", name)
@@ -276,11 +277,14 @@ async def sixty_four_mib(job):
 
 
 async def pipeline_case(job):
-    """A batch of `job.many` commands gets its replies in order. A command that fails does not affect the others."""
+    """The replies to a pipeline of `job.many` commands arrive in order.
+
+    A command that fails does not affect the other commands in its pipeline.
+    """
     half = job.many // 2
     keys = [job.untagged_key("pipeline", i) for i in range(half)]
     async with client(job) as r:
-        commands = [each for i, key in enumerate(keys) for each in (("SET", key, i), ("GET", key))]
+        commands = [command for i, key in enumerate(keys) for command in (("SET", key, i), ("GET", key))]
         replies = await batch(r, commands)
         equal(replies[0::2], ["OK"] * half, "SET replies")
         equal(replies[1::2], [str(i).encode() for i in range(half)], "GET replies")
@@ -293,13 +297,13 @@ async def pipeline_case(job):
 
 
 async def expiry_case(job):
-    """Keys expire on time, and the EXPIRE commands honor their conditions."""
+    """Keys expire on time, and the EXPIRE commands honor the options NX, XX, GT and LT."""
     key, expires_at = job.key("expiry"), int(time.time()) + 500
     async with client(job) as r:
         equal(await r.set(key, "v", expiry=ExpirySet(ExpiryType.MILLSEC, 300)), "OK")
         deadline = time.monotonic() + 3
         while await r.get(key) is not None:
-            between(time.monotonic(), 0, deadline, "time while waiting for the key to expire")
+            between(time.monotonic(), 0, deadline, "clock (the key must expire before the deadline)")
             await asyncio.sleep(0.02)
         equal(await r.ttl(key), -2)
         equal(await r.expire(key, 10), False)
@@ -367,7 +371,11 @@ async def del_exists_case(job):
 
 
 async def scan_case(job):
-    """SCAN finds all of `job.many` keys. A cluster client scans every node, so it may see a key more than once."""
+    """After `job.many` keys have been written, SCAN finds all of them.
+
+    A cluster client scans every node, and each Gyre node returns the keys of the whole cluster, so that
+    client may see a key more than once.
+    """
     expected = {job.untagged_key("scan", i).encode() for i in range(job.many)}
     async with client(job) as r:
         await batch(r, [("SET", key.decode(), "v") for key in expected])
@@ -406,7 +414,10 @@ async def errors_case(job):
 
 
 def route_to_entry(job, r):
-    """Keyword arguments that make a cluster client send a command to `job.entry`. A standalone client needs none."""
+    """The keyword arguments that make a cluster client send a command to the node at `job.entry`.
+
+    For a standalone client, which is connected only to that node, the result is empty.
+    """
     return {"route": ByAddressRoute(*split_address(job.entry))} if isinstance(r, GlideClusterClient) else {}
 
 
@@ -426,14 +437,14 @@ async def reconnect_case(job):
         kill = ["CLIENT", "KILL", "ID", str(before), "SKIPME", "no"]
         equal(await r.custom_command(kill, **route_to_entry(job, r)), 1, "CLIENT KILL")
         after = await eventually(lambda: r.client_id(**route_to_entry(job, r)))
-        equal(after != before, True, "a new connection")
+        equal(after != before, True, "CLIENT ID has changed")
         key = job.key("reconnect")
         equal(await r.set(key, "v"), "OK")
         equal(await r.delete([key]), 1)
 
 
 async def eventually(request):
-    """Returns the result of `request()`. While the client is disconnected, retries for up to five seconds."""
+    """Returns the result of `request()`, retrying for up to five seconds if the client is disconnected."""
     deadline = time.monotonic() + 5
     while True:
         try:
@@ -445,7 +456,7 @@ async def eventually(request):
 
 
 async def databases_case(job):
-    """Databases have separate keys, and FLUSHDB empties only the selected database.
+    """Each database has its own keys, and FLUSHDB empties only the selected database.
 
     FLUSHDB is tested only if the runner was started with `--flush`.
     """

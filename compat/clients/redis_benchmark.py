@@ -1,8 +1,11 @@
-"""The runner for redis-benchmark: short runs of its main tests. Each run must exit with status 0 and print no errors.
+"""The runner for redis-benchmark.
+
+Each case briefly runs some of the benchmarks that are built into the tool, which calls them "tests".
+redis-benchmark must exit with status 0 and print no errors.
 
 A runner is a program that runs test cases with one client (see `compat/README.md`). Each case receives a `job`
 (`harness.runner.Job`), which holds the settings of the run: for example, `job.entry` is the address of the
-node to connect to, and `job.many` is the number of keys or commands in bulk cases.
+node to connect to, and `job.many` determines how many requests are sent.
 """
 
 import subprocess
@@ -24,24 +27,24 @@ def benchmark(address, requests, *options):
     result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=False)
     text = result.stdout + result.stderr
     if result.returncode != 0:
-        raise AssertionError(f"status {result.returncode}: {text[-300:]}")
+        raise AssertionError(f"redis-benchmark exited with status {result.returncode}: {text[-300:]}")
     for line in text.splitlines():
         if "error" in line.lower() or "WARNING" in line:
             raise AssertionError(f"redis-benchmark reported: {line}")
     measured = [line.split('","')[0].strip('"') for line in result.stdout.splitlines() if line.startswith('"')]
     expected = ["test"] + [name for name in RESULT_NAMES if is_selected(name, options)]
     if measured != expected:  # "test" is the CSV header
-        raise AssertionError(f"measured {measured}, expected {expected}")
+        raise AssertionError(f"redis-benchmark reported results for {measured}, expected {expected}")
 
 
 def is_selected(name, options):
-    """Whether the `-t` option selects the test `name`."""
+    """Whether the `-t` option in `options` selects the test whose result is reported under `name`."""
     tests = options[options.index("-t") + 1].split(",")
     return name.split("_")[0].split(" ")[0].lower() in tests
 
 
 def base_request_count(job):
-    """The number of requests per test, which each case scales up or down."""
+    """The number from which each case derives its number of requests per test, by halving or doubling it."""
     return job.many
 
 
@@ -66,7 +69,10 @@ def threads(job):
 
 
 def cluster(job):
-    """Cluster mode, which discovers the nodes with CLUSTER NODES. PING and MSET are not run in this mode."""
+    """Cluster mode, in which redis-benchmark discovers the nodes with CLUSTER NODES.
+
+    This case omits the PING and MSET tests.
+    """
     benchmark(job.cluster_entry, base_request_count(job) // 2, "-t", "set,get,incr", "--cluster")
 
 

@@ -1,11 +1,11 @@
 """The runner for redis-cli.
 
-It runs the test cases that are common to all clients as redis-cli command lines. Further cases test the
-special modes of redis-cli, such as `--pipe` and `--bigkeys`.
+It uses redis-cli to run the test cases that are common to all clients. Further cases test the special
+modes of redis-cli, such as `--pipe` and `--bigkeys`.
 
 A runner is a program that runs test cases with one client (see `compat/README.md`). Each case receives a `job`
 (`harness.runner.Job`), which holds the settings of the run: for example, `job.entry` is the address of the
-node to connect to, and `job.many` is the number of keys or commands in bulk cases.
+node to connect to, and `job.many` is the size of the cases that use many keys or commands.
 """
 
 import os
@@ -32,7 +32,10 @@ class Cli:
         command = self.command + [each if isinstance(each, bytes) else str(each) for each in arguments]
         result = subprocess.run(command, capture_output=True, timeout=TIMEOUT_SECONDS, check=False, **source)
         if result.returncode != status:
-            raise AssertionError(f"status {result.returncode} of {arguments!r:.100}: {result.stderr!r} {result.stdout!r:.200}")
+            raise AssertionError(
+                f"redis-cli {arguments!r:.100} exited with status {result.returncode}: "
+                f"{result.stderr!r} {result.stdout!r:.200}"
+            )
         return result.stdout
 
     def __call__(self, *arguments, **options):
@@ -45,7 +48,7 @@ class Cli:
 
 
 def connect(job):
-    """PING, ECHO, INFO, TIME on the command line."""
+    """PING, ECHO, INFO, TIME, CLIENT SETNAME and CLIENT GETNAME."""
     cli = Cli(job.entry)
     equal(cli("PING"), "PONG")
     equal(cli("PING", "hello world"), "hello world")
@@ -112,17 +115,17 @@ def strings(job):
 
 
 def collections(job):
-    """Commands on hashes, sets, sorted sets and lists, and generic key commands such as TYPE and EXPIRE on them."""
+    """Hash, set, sorted set and list commands, and generic commands such as TYPE and EXPIRE on such keys."""
     cli, names = Cli(job.entry), ("hash", "set", "zset", "list")
     keys = [job.key("collections", name) for name in names]
-    for check_type, key in zip((hashes, sets, sorted_sets, lists), keys):
-        check_type(cli, Cli(job.entry, "-3", "--no-raw"), key, f"{key}:other")
+    for test_commands, key in zip((hashes, sets, sorted_sets, lists), keys):
+        test_commands(cli, Cli(job.entry, "-3", "--no-raw"), key, f"{key}:other")
     equal(cli.lines(*(f"TYPE {key}" for key in keys)), list(names))
     equal(cli("EXPIRE", keys[0], 100), "1")
     between(int(cli("TTL", keys[0])), 97, 100, "TTL of a hash")
-    wrong = "WRONGTYPE Operation against a key holding the wrong kind of value"
-    equal(cli("GET", keys[0]).strip(), wrong)
-    equal(cli.lines(f"RPOP {keys[3]}", f"EXISTS {keys[3]}"), ["e", "0"], "the last element")
+    wrong_type = "WRONGTYPE Operation against a key holding the wrong kind of value"
+    equal(cli("GET", keys[0]).strip(), wrong_type)
+    equal(cli.lines(f"RPOP {keys[3]}", f"EXISTS {keys[3]}"), ["e", "0"], "RPOP of the only remaining element")
     equal(cli("DEL", *keys, *(f"{key}:other" for key in keys)), "6")
 
 
@@ -173,7 +176,7 @@ def lists(cli, resp3_cli, key, other):
 
 
 def binary(job):
-    """Every byte value survives a round trip through `-x` and standard output."""
+    """Every byte value is read back unchanged. The option `-x` takes the value from standard input."""
     cli, key, all_bytes = Cli(job.entry), job.key("binary"), bytes(range(256)) + b"\r\n\x00"
     equal(cli("-x", "SET", key, stdin=all_bytes), "OK")
     equal(cli.raw("GET", key), all_bytes + b"\n")
@@ -192,7 +195,7 @@ def empty(job):
 
 
 def unicode(job):
-    """Keys and values outside ASCII."""
+    """Keys and values may contain non-ASCII characters."""
     cli = Cli(job.entry)
     for name in ("ключ", "鍵", "🔑 clé"):
         key = job.key("unicode", name)
@@ -202,7 +205,7 @@ def unicode(job):
 
 
 def check_value_round_trip(job, case, size):
-    """A value of `size` bytes survives a round trip through `-x` and standard output."""
+    """A value of `size` bytes is read back unchanged. The option `-x` takes the value from standard input."""
     cli, key, value = Cli(job.entry), job.key(case), patterned_bytes(size)
     equal(cli("-x", "SET", key, stdin=value), "OK")
     equal(cli("STRLEN", key), str(size))
@@ -233,16 +236,16 @@ def pipe(job):
 
 
 def expiry(job):
-    """Keys expire on time, and the EXPIRE commands honor their conditions."""
+    """Keys expire on time, and the EXPIRE commands honor the options NX, XX, GT and LT."""
     cli, key = Cli(job.entry), job.key("expiry")
     equal(cli("SET", key, "v", "PX", 300), "OK")
     deadline = time.monotonic() + 3
     while cli("EXISTS", key) == "1":
-        between(time.monotonic(), 0, deadline, "time while waiting for the key to expire")
+        between(time.monotonic(), 0, deadline, "clock (the key must expire before the deadline)")
     equal(cli.lines(f"TTL {key}", f"GET {key}", f"EXPIRE {key} 10"), ["-2", "", "0"])
     equal(cli("SET", key, "v"), "OK")
-    commands = ("100 XX", "100 NX", "50 GT", "200 GT", "150 LT")
-    equal(cli.lines(*(f"EXPIRE {key} {each}" for each in commands)), ["0", "1", "0", "1", "1"])
+    arguments = ("100 XX", "100 NX", "50 GT", "200 GT", "150 LT")
+    equal(cli.lines(*(f"EXPIRE {key} {each}" for each in arguments)), ["0", "1", "0", "1", "1"])
     between(int(cli("TTL", key)), 147, 150, "TTL")
     equal(cli.lines(f"PERSIST {key}", f"TTL {key}", f"EXPIREAT {key} 1", f"EXISTS {key}"), ["1", "-1", "1", "0"])
 
@@ -281,7 +284,7 @@ def del_exists(job):
 
 
 def scan(job):
-    """`--scan --pattern` prints each of `job.many` keys once."""
+    """After `job.many` keys have been written, `--scan --pattern` prints each of them once."""
     cli = Cli(job.entry)
     keys = {job.untagged_key("scan", i) for i in range(job.many)}
     cli("--pipe", stdin=b"".join(encode(("SET", key, "v")) for key in keys))
@@ -293,7 +296,7 @@ def scan(job):
 
 
 def errors(job):
-    """Error messages match Redis's. With `-e`, an error also sets the exit status."""
+    """Error messages match Redis's. With `-e`, an error reply also makes redis-cli exit with status 1."""
     cli, key = Cli(job.entry), job.key("errors")
     equal(cli("SET", key, "text"), "OK")
     for command, text in (
@@ -329,11 +332,11 @@ def reconnect(job):
         equal(other_cli("CLIENT", "KILL", "ID", before), "1")
         session.enter("PING", "\n")  # redis-cli 7.0 reports the lost connection, and reconnects on the next command
         after = session.enter("CLIENT ID", "(integer) ").split()[0]
-        equal(after != before, True, "a new connection")
+        equal(after != before, True, "CLIENT ID has changed")
 
 
 def databases(job):
-    """Databases selected with `-n` or SELECT have separate keys."""
+    """Each database has its own keys, whether the database is selected with `-n` or with SELECT."""
     zero, nine, key = Cli(job.entry), Cli(job.entry, "-n", "9"), job.key("databases")
     equal(zero("SET", key, "0"), "OK")
     equal(nine("EXISTS", key), "0")
@@ -358,7 +361,7 @@ def nodes(job):
 
 
 def resp3(job):
-    """`-3`: the types of RESP3 as redis-cli prints them."""
+    """With `-3`, redis-cli uses RESP3, and its output shows that the replies have the expected types."""
     cli, key = Cli(job.entry, "-3", "--no-raw"), job.key("resp3")
     equal(cli("PING"), "PONG")
     equal(cli("GET", key), "(nil)")
@@ -372,7 +375,8 @@ def resp3(job):
 def follow_redirects(job):
     """With `-c` (follow cluster redirects), any key can be accessed through any node.
 
-    A Gyre node serves the key itself, whereas a Redis Cluster node would redirect the client.
+    A Gyre node executes commands on any key, whereas a Redis Cluster node redirects the client if the key
+    belongs to another node.
     """
     cli = Cli(job.cluster_entry, "-c")
     for i in range(20):
@@ -383,7 +387,7 @@ def follow_redirects(job):
 
 
 def formats(job):
-    """`--csv`, `--json`, `--quoted-input`, `-d`, `-X`: output and input formats."""
+    """The options for input formats (`-X`, `--quoted-input`) and output formats (`--csv`, `--json`, `-d`)."""
     key = job.key("formats")
     equal(Cli(job.entry)("-X", "value", "SET", key, "value", stdin=b"from stdin"), "OK")
     equal(Cli(job.entry, "--csv")("MGET", key, "none:" + key), '"from stdin",NULL')
@@ -405,7 +409,11 @@ def memkeys(job):
 
 
 def key_report(job, option, *expected):
-    """Runs redis-cli with `option`. Its line about the biggest string must contain that key and all of `expected`."""
+    """Writes 100 strings, one of them much longer than the rest, and runs redis-cli with `option`.
+
+    The output line about the biggest string must contain the key of the long string, and every text in
+    `expected`.
+    """
     cli, keys = Cli(job.entry), [job.untagged_key("report", i) for i in range(100)]
     cli("MSET", *(arg for i, key in enumerate(keys) for arg in (key, "v" * (5000 if i == 42 else 9))))
     report = cli(option)
@@ -426,16 +434,20 @@ def stat(job):
 
 
 def latency(job):
-    """`--latency` measures for one second, and prints the minimum, maximum, average and number of samples."""
+    """`--latency` measures for one second.
+
+    It then prints the minimum, maximum and average latency, and the number of samples.
+    """
     numbers = Cli(job.entry)("--latency", "--csv", "-i", "1").replace(",", " ").split()
-    equal(len(numbers), 4, "min, max, avg, samples")
+    equal(len(numbers), 4, "number of fields (min, max, avg, samples)")
     between(int(numbers[3]), 10, 1 << 40, "samples")
 
 
 def terminal(job):
     """An interactive session shows replies, errors, `help` texts, and the database number in the prompt.
 
-    While a command is being typed, the session also shows its syntax, which redis-cli gets from COMMAND DOCS.
+    While a command is being typed, redis-cli also shows the command's syntax, which it gets from
+    COMMAND DOCS.
     """
     key = job.key("terminal")
     with Terminal(Cli(job.entry).command) as session:

@@ -7,7 +7,8 @@ The class `Blocking` makes the methods of a blocking client awaitable.
 
 A runner is a program that runs test cases with one client (see `compat/README.md`). Each case receives a `job`
 (`harness.runner.Job`), which holds the settings of the run: for example, `job.entry` is the address of the
-node to connect to, and `job.many` is the number of keys or commands in bulk cases.
+node to connect to, and `job.many` is the size of the cases that use many keys or commands.
+Throughout this file, `r` is the client under test.
 """
 
 import asyncio
@@ -57,7 +58,7 @@ def connect(job, address=None, db=0):
 
 @contextlib.asynccontextmanager
 async def client(job, address=None, db=0):
-    """Opens a client, and closes it on exit."""
+    """Opens the kind of client that `job.client` specifies, and closes it when the `with` block ends."""
     opened = connect(job, address, db)
     try:
         yield opened
@@ -67,7 +68,10 @@ async def client(job, address=None, db=0):
 
 
 def pipeline_of(r):
-    """Returns a pipeline that does not use MULTI. In every client mode, commands are queued on it without `await`."""
+    """Returns a pipeline that does not use MULTI.
+
+    In every client mode, the methods that add commands to the pipeline are called without `await`.
+    """
     return (r.inner if isinstance(r, Blocking) else r).pipeline(transaction=False)
 
 
@@ -132,11 +136,11 @@ async def set_case(job):
         equal(await r.pexpiretime(key), expires_at * 1000 + 7)
         equal(await r.set(key, "6", keepttl=True), True)
         equal(await r.pexpiretime(key), expires_at * 1000 + 7, "PEXPIRETIME after KEEPTTL")
-        equal(await r.set(key, "7", nx=True), None, "SET NX of a present key")
+        equal(await r.set(key, "7", nx=True), None, "SET NX of an existing key")
         equal(await r.set(key, "8", xx=True), True)
-        equal(await r.ttl(key), -1, "TTL after a plain SET")
+        equal(await r.ttl(key), -1, "TTL after a SET without an expiry")
         equal(await r.set(key, "9", get=True), b"8")
-        equal(await r.set(key, "10", nx=True, get=True), b"9", "SET NX GET of a present key")
+        equal(await r.set(key, "10", nx=True, get=True), b"9", "SET NX GET of an existing key")
         equal(await r.get(key), b"9")
         equal(await r.set(key, "11", xx=True, get=True, px=50_000), b"9")
         between(await r.pttl(key), 48_000, 50_000, "PTTL after XX GET PX")
@@ -184,18 +188,18 @@ async def strings_case(job):
 
 
 async def collections_case(job):
-    """Commands on hashes, sets, sorted sets and lists, and generic key commands such as TYPE and EXPIRE on them."""
+    """Hash, set, sorted set and list commands, and generic commands such as TYPE and EXPIRE on such keys."""
     names = ("hash", "set", "zset", "list")
     keys = [job.key("collections", name) for name in names]
     async with client(job) as r:
-        for check_type, key in zip((hashes, sets, sorted_sets, lists), keys):
-            await check_type(r, key, f"{key}:other")
+        for test_commands, key in zip((hashes, sets, sorted_sets, lists), keys):
+            await test_commands(r, key, f"{key}:other")
         equal([await r.type(key) for key in keys], [name.encode() for name in names])
         equal(await r.expire(keys[0], 100), True)
         between(await r.ttl(keys[0]), 98, 100, "TTL of a hash")
         await raises(r.get(keys[0]), "WRONGTYPE Operation against a key")
         await raises(r.lpush(keys[1], "x"), "WRONGTYPE Operation against a key")
-        equal(await r.rpop(keys[3]), b"e", "the last element")
+        equal(await r.rpop(keys[3]), b"e", "RPOP of the only remaining element")
         equal(await r.exists(keys[3]), 0, "EXISTS of an emptied list")
         equal(await r.delete(*keys, *(f"{key}:other" for key in keys)), 6)
 
@@ -282,7 +286,7 @@ async def binary_case(job):
 
 
 async def empty_case(job):
-    """An empty string is distinct from the nil of a missing key."""
+    """An empty string is distinct from nil, which is the reply for a missing key."""
     key = job.key("empty")
     async with client(job) as r:
         equal(await r.get(key), None)
@@ -297,7 +301,7 @@ async def empty_case(job):
 
 
 async def unicode_case(job):
-    """Keys and values outside ASCII."""
+    """Keys and values may contain non-ASCII characters."""
     async with client(job) as r:
         for name in ("ключ", "鍵", "🔑 clé", "a\u0301", "مفتاح"):
             key = job.key("unicode", name)
@@ -308,7 +312,7 @@ async def unicode_case(job):
 
 
 async def check_value_round_trip(job, case, size):
-    """A value of `size` bytes is read back unchanged, both whole and in part."""
+    """A value of `size` bytes is read back unchanged by GET, and its last bytes by GETRANGE."""
     key, value = job.key(case), patterned_bytes(size)
     async with client(job) as r:
         equal(await r.set(key, value), True)
@@ -331,7 +335,10 @@ async def sixty_four_mib(job):
 
 
 async def pipeline_case(job):
-    """A pipeline of `job.many` commands gets its replies in order. A command that fails does not affect the others."""
+    """The replies to a pipeline of `job.many` commands arrive in order.
+
+    A command that fails does not affect the other commands in its pipeline.
+    """
     async with client(job) as r:
         pipe = pipeline_of(r)
         half = job.many // 2
@@ -356,7 +363,7 @@ async def pipeline_case(job):
 
 
 async def expiry_case(job):
-    """Keys expire on time, and the EXPIRE commands honor their conditions."""
+    """Keys expire on time, and the EXPIRE commands honor the options NX, XX, GT and LT."""
     key = job.key("expiry")
     async with client(job) as r:
         equal(await r.set(key, "v", px=300), True)
@@ -450,10 +457,10 @@ async def del_exists_case(job):
 
 
 async def scan_case(job):
-    """SCAN with a pattern finds all of `job.many` keys and no others. A standalone client sees each key exactly once.
+    """After `job.many` keys have been written, SCAN with a pattern finds exactly those keys.
 
-    A cluster client scans every node and merges the results. Each Gyre node returns the keys of the whole cluster, so a cluster
-    client sees duplicates, which SCAN allows.
+    A standalone client sees each key once. A cluster client scans every node and merges the results. Each
+    Gyre node returns the keys of the whole cluster, so a cluster client sees duplicates, which SCAN allows.
     """
     expected = {job.untagged_key("scan", i).encode() for i in range(job.many)}
     async with client(job) as r:
@@ -468,9 +475,10 @@ async def scan_case(job):
             equal(len(found), len(expected), "keys found, including duplicates")
         pipe = pipeline_of(r)
         for key in expected:
-            pipe.execute_command("UNLINK", key)  # `unlink` of the asyncio cluster pipeline queues nothing
+            # With the asyncio cluster client, `pipe.unlink(key)` would not add a command to the pipeline.
+            pipe.execute_command("UNLINK", key)
         equal(sum(await execute(pipe)), len(expected), "keys unlinked")
-        equal(await scan_all(r, job.untagged_key("scan", "*")), [], "after unlinking")
+        equal(await scan_all(r, job.untagged_key("scan", "*")), [], "keys found after UNLINK")
 
 
 async def scan_all(r, match):
@@ -521,16 +529,19 @@ async def reconnect_case(job):
             inner = r.inner if isinstance(r, Blocking) else r
             target = {"target_nodes": inner.get_node_from_key(key)}
         before = await r.client_id(**target)
-        killed = r.execute_command("CLIENT KILL", "ID", before, "SKIPME", "no", **target)
-        equal(int(await killed), 1, "CLIENT KILL")
+        kill = r.execute_command("CLIENT KILL", "ID", before, "SKIPME", "no", **target)
+        equal(int(await kill), 1, "CLIENT KILL")
         equal(await eventually(lambda: r.get(key)), b"v")
         after = await eventually(lambda: r.client_id(**target))
-        equal(after != before, True, "a new connection")
+        equal(after != before, True, "CLIENT ID has changed")
         equal(await r.delete(key), 1)
 
 
 async def rebalancing_case(job):
-    """Every write can be read back while nodes join and leave. Runs until `rebalancing.py` sets the key `rebalancing:done`."""
+    """Every write can be read back while nodes join and leave the cluster.
+
+    The case runs until `compat/rebalancing.py` sets the key `rebalancing:done`.
+    """
     rounds = 0
     async with client(job) as r:
         while await eventually(lambda: r.get("rebalancing:done")) is None:
@@ -543,7 +554,7 @@ async def rebalancing_case(job):
 
 
 async def eventually(request):
-    """Returns the result of `request()`. While the client is disconnected, retries for up to five seconds."""
+    """Returns the result of `request()`, retrying for up to five seconds if the client is disconnected."""
     deadline = time.monotonic() + 5
     while True:
         try:
@@ -555,7 +566,7 @@ async def eventually(request):
 
 
 async def databases_case(job):
-    """Databases have separate keys, and FLUSHDB empties only the selected database.
+    """Each database has its own keys, and FLUSHDB empties only the selected database.
 
     FLUSHDB is tested only if the runner was started with `--flush`.
     """
@@ -599,7 +610,7 @@ async def nodes_case(job):
 
 
 async def pubsub_case(job):
-    """Subscribers on every node receive the messages published on any node, by channel and by pattern."""
+    """Channel and pattern subscribers on every node receive the messages published on any node."""
     channel, pattern = job.key("pubsub", "news"), job.key("pubsub", "n*")
     async with contextlib.AsyncExitStack() as stack:
         clients = [await stack.enter_async_context(client(job, address)) for address in job.nodes]

@@ -1,7 +1,7 @@
 """Tests Celery with plain and delayed tasks, task results, and chords.
 
 A chord is a group of tasks whose results Celery passes to a final task. Celery's workers import this file to
-get the tasks. When the file is run as a script, it sends the jobs and one chord.
+get the tasks. When the file is run as a script, it sends one task for each job number, and then one chord.
 """
 
 import job

@@ -48,8 +48,8 @@ async def receive_all(layer, channel, name):
 
 
 async def send():
-    """Sends each job number that is assigned to this process to the group. Unless the pub/sub layer is in
-    use, also sends the number to one listener's own channel.
+    """Sends the group one message for each job number that is assigned to this process. Unless the pub/sub
+    layer is in use, also sends each message to one listener's own channel.
     """
     layer = open_layer()
     for number in job.assigned_numbers():

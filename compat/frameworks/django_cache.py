@@ -39,8 +39,8 @@ def check_replication(number):
 
 
 def increment_under_lock():
-    """Increments a counter with a separate read and write. Increments would be lost if the lock had two
-    holders.
+    """Takes a lock, and increments a counter by reading it and then writing it. Increments would be lost if
+    the lock had two holders at the same time.
     """
     with cache.lock("mutex", timeout=10, sleep=0.005):
         count = cache.get("locked_count") + 1

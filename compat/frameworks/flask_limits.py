@@ -1,4 +1,4 @@
-"""Tests that Flask-Limiter enforces a rate limit that three processes share.
+"""Tests that Flask-Limiter enforces a rate limit shared by three processes.
 
 Each process runs one Flask application per rate-limiting strategy. For each strategy, the three processes
 together must allow exactly as many requests as the limit permits.

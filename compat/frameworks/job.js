@@ -11,13 +11,14 @@ const env = process.env;
 const [host, port] = env.JOBS_SERVER.split(':');
 /** The index of this process among the senders, or among the workers. */
 const processNumber = Number(env.JOBS_NUMBER);
-/** The number of senders. A framework that has workers has the same number of them. */
+/** The number of senders. If the framework has workers, there are as many workers as senders. */
 const processes = Number(env.JOBS_PROCESSES);
-/** The total number of jobs of all senders. */
+/** The total number of jobs that all senders together submit. */
 const count = Number(env.JOBS_COUNT);
-/** The pause between two jobs of one sender. It is 0 unless the test kills servers. */
+/** How long a sender pauses after each job. The pause is 0 unless the test kills servers. */
 const pauseMs = Number(env.JOBS_PAUSE_S) * 1000;
 const killsServers = pauseMs > 0;
+/** How long `withRetries` keeps retrying. */
 const RETRY_MS = 60_000;
 
 const server = { host, port: Number(port) };

@@ -1,8 +1,8 @@
 """Settings and helpers for the processes that compat/jobs.py starts to test a framework.
 
-The processes are senders, which submit numbered jobs, and workers, which run them. They record each completed
-job as a line in a shared file. The file does not depend on the server under test, so it shows reliably how
-many times each job ran. job.js is the equivalent for Node.js.
+The processes are senders, which submit numbered jobs, and workers, which run them. The processes record each
+completed job as a line in a shared file. The file does not depend on the server under test, so it shows
+reliably how many times each job ran. job.js is the equivalent for Node.js.
 """
 
 import contextlib
@@ -13,21 +13,22 @@ SERVER = os.environ["JOBS_SERVER"]
 HOST, PORT = SERVER.rsplit(":", 1)
 URL = f"redis://{SERVER}/0"
 OTHER_SERVER = os.environ["JOBS_OTHER"]
-"""The address of another node. It equals `SERVER` if there is only one server."""
+"""The address of a node other than `SERVER`. If there is only one server, the two addresses are the same."""
 PROCESS_NUMBER = int(os.environ["JOBS_NUMBER"])
 """The index of this process among the senders, or among the workers."""
 PROCESSES = int(os.environ["JOBS_PROCESSES"])
-"""The number of senders. A framework that has workers has the same number of them."""
+"""The number of senders. If the framework has workers, there are as many workers as senders."""
 COUNT = int(os.environ["JOBS_COUNT"])
-"""The total number of jobs of all senders."""
+"""The total number of jobs that all senders together submit."""
 PAUSE_S = float(os.environ["JOBS_PAUSE_S"])
-"""The pause between two jobs of one sender. It is 0 unless the test kills servers."""
+"""How long a sender pauses after each job, in seconds. The pause is 0 unless the test kills servers."""
 KILLS_SERVERS = PAUSE_S > 0
 RETRY_SECONDS = 60
+"""How long `with_retries` keeps retrying."""
 RESULT_SECONDS = 60 + COUNT / 10
 """The timeout for the result of the last job, which is queued behind all other jobs."""
 DELAY_S = 0.2
-"""The delay of every tenth job, in frameworks that support delayed jobs."""
+"""Every tenth job is delayed by this many seconds, if the framework supports delayed jobs."""
 
 
 def record(event):

@@ -16,7 +16,10 @@ const job = require('./job.js');
 
 const isStreams = process.argv.includes('streams');
 
-/** Creates a Socket.IO server that communicates with the other Socket.IO servers through Gyre or Redis. */
+/**
+ * Creates a Socket.IO server that communicates with the other Socket.IO servers through Gyre or Redis. `http`
+ * is the HTTP server to attach to. A process that only sends messages omits it.
+ */
 async function open(http) {
   const client = new Redis(job.server);
   client.on('error', (error) => console.log(`client: ${error}`));
@@ -47,7 +50,7 @@ async function listen() {
 async function send() {
   const io = await open();
   if (!isStreams) {
-    // Wait until the adapter has found all listening servers, plus this one.
+    // Wait until the adapter counts all Socket.IO servers: one for each listener, and this sender's own.
     while ((await io.of('/').adapter.serverCount()) < job.processes + 1) await job.sleep(50);
   }
   for await (const number of job.assignedNumbers()) {

@@ -1,7 +1,7 @@
 """The ways in which Gyre's replies may differ from Redis's in the differential test, each with its reason.
 
 The Redis server is normally version 7.0, whereas Gyre follows Redis 7.2. A comment that says "since Redis
-7.2" therefore describes how Gyre behaves.
+7.2" therefore describes a behavior that Gyre has and the Redis server lacks.
 """
 
 import re
@@ -12,6 +12,7 @@ UNORDERED += [b"SPOP", b"SINTER", b"SUNION", b"SDIFF", b"ZSCAN", b"ZRANDMEMBER",
 # For a collection, `OBJECT ENCODING` may return any of these encodings. The servers can disagree, because
 # Redis does not return to a compact encoding when a collection shrinks.
 ENCODINGS = [b"listpack", b"hashtable", b"intset", b"skiplist", b"quicklist"]
+# How much the two servers' replies to these commands may differ, in the command's own unit of time.
 EXPIRY_TOLERANCES = {b"TTL": 3, b"EXPIRETIME": 3, b"PTTL": 3000, b"PEXPIRETIME": 3000}
 
 
@@ -43,15 +44,15 @@ def is_allowed(command, redis, gyre):
         # the same TTL was set just before, the result depends on whether a millisecond has passed.
         return any(arg.upper() in (b"GT", b"LT") for arg in command)
     if name == b"DBSIZE" and reply_types == {b":"}:
-        # Redis counts an expired key until it is accessed.
+        # Redis keeps counting an expired key until that key is accessed.
         return int(gyre[1:]) <= int(redis[1:])
     if name == b"CLIENT" and command[1:2] and command[1].upper() == b"GETNAME":
         # Since Redis 7.2, a HELLO that fails does not set the client name.
         return reply_types <= {b"$", b"_"}
     if name.startswith(b"SORT") and b"converted into double" in redis:
         # Redis does not clear `errno`, so after it has parsed one out-of-range number, it rejects valid
-        # numbers too. This exception could hide a case in which Gyre sorts values that really are not
-        # numbers, but Redis's own test suite (compat/suite.py) tests that case.
+        # numbers too. Accepting this difference could hide a bug in which Gyre sorts values that really are
+        # not numbers, but Redis's own test suite (compat/suite.py) would detect that bug.
         return gyre[:1] == b"*"
     if name.startswith(b"SORT") and b"\x00" in redis:
         # Redis compares strings as C does, only up to the first NUL byte.
@@ -68,7 +69,7 @@ def is_allowed(command, redis, gyre):
         # Patterns match Gyre's own settings too.
         return redis[:1] == gyre[:1]
     if name in (b"ZRANK", b"ZREVRANK") and reply_types == {b"-"}:
-        # These commands accept WITHSCORE since Redis 7.2.
+        # Since Redis 7.2, these commands accept WITHSCORE, so an extra argument causes a different error.
         return b"wrong number of arguments" in redis
     if name.startswith(b"PF") and reply_types == {b"-"}:
         # If two keys are invalid, the error may be about either one.
@@ -77,12 +78,15 @@ def is_allowed(command, redis, gyre):
         # Since Redis 7.2, scores are printed in the shortest form that round-trips.
         return normalized_lines(redis) == normalized_lines(gyre)
     if name == b"COMMAND" and b"wrong number of arguments for 'command|getkeys" in redis:
-        # Since Redis 7.2, COMMAND GETKEYS and GETKEYSANDFLAGS accept a command without arguments.
+        # Since Redis 7.2, COMMAND GETKEYS and GETKEYSANDFLAGS can be asked about a command that has no
+        # arguments.
         return True
     if name == b"XINFO":
-        # Three things differ in XINFO. Redis 7.2 changed the time fields of consumers. Since that version,
-        # XREADGROUP also creates a consumer when it returns no entries, so the number of consumers differs.
-        # And the number of radix tree nodes is an implementation detail of Redis.
+        # Three things differ in XINFO:
+        # - The time fields of consumers, which Redis 7.2 has changed.
+        # - The number of consumers. Since Redis 7.2, XREADGROUP creates a consumer even if it returns no
+        #   entries.
+        # - The number of radix tree nodes, which is an implementation detail of Redis.
         subcommand = command[1].upper() if command[1:] else b""
         if subcommand == b"CONSUMERS" or len(command) > 3:
             return redis[:1] == gyre[:1]
@@ -93,7 +97,8 @@ def is_allowed(command, redis, gyre):
             ignored = rb"(consumers|radix-tree-nodes|lag)\r\n:-?\d+"
         return re.sub(ignored, b"", redis) == re.sub(ignored, b"", gyre)
     if name == b"XGROUP" and reply_types == {b":"}:
-        # For the reason given under XINFO, the consumer may already exist in Gyre but not in Redis.
+        # Since Redis 7.2, XREADGROUP creates a consumer even if it returns no entries. The consumer may
+        # therefore already exist in Gyre but not in Redis.
         return command[1].upper() == b"CREATECONSUMER"
     if name == b"XPENDING" and reply_types == {b"*"}:
         # The idle times of entries differ slightly.
@@ -135,7 +140,7 @@ def is_valkey_difference(command, valkey, gyre):
         # Invalid cursors are parsed differently.
         return True
     if name == b"ACL" and b"databases" in valkey:
-        # Valkey can restrict a user to some databases.
+        # Valkey can restrict a user to certain databases, and its reply includes that restriction.
         return True
     if name in (b"BITCOUNT", b"BITPOS", b"GETEX") and (valkey[:1] == b"-" or len(command) == 3):
         # Valkey validates the options before it looks up the key, and its BITCOUNT does not require an end

@@ -1,4 +1,4 @@
-"""The frameworks that jobs.py tests: how to start their processes, and which marks those must write.
+"""The frameworks that jobs.py tests: how to start their processes, and which marks to expect from them.
 
 The processes are senders, which submit numbered jobs, and workers, which run them. A *mark* is a line that a
 process appends to a shared file when it has done something, such as running a job (see marks.py).
@@ -13,7 +13,7 @@ from harness import packages
 
 FOLDER = "frameworks"
 PROCESSES = 3
-"""The number of senders, and of workers, for each framework: one per node."""
+"""Each framework is tested with this many senders and this many workers: one of each per node."""
 
 # The guarantees that a framework can give when a server is killed. Each framework gives the same guarantee
 # with real Redis as with Gyre.
@@ -23,7 +23,7 @@ BEST_EFFORT = "a message may be lost or duplicated"
 
 
 def each_job_once(jobs):
-    """Returns the expected marks of a job queue: one for each of the `jobs` job numbers."""
+    """Returns the expected marks of a job queue: one for each job. `jobs` is the number of jobs."""
     return Counter(str(number) for number in range(jobs))
 
 
@@ -43,12 +43,13 @@ def half_allowed(jobs):
     return Counter(allowed | {f"{name} refused": jobs - jobs // 2 for name in strategies})
 
 
-def delivered(to_all, to_one=None):
+def delivery_marks(to_all, to_one=None):
     """Returns a function that computes the expected marks of a messaging framework, whose workers are
     listeners.
 
-    Every listener must record each message with the label `to_all`. If `to_one` is given, exactly one
-    listener must also record each message with that label.
+    `to_all` and `to_one` are the labels with which the marks begin. Each job broadcasts a message, which
+    every listener must record with the label `to_all`. If `to_one` is given, each job also sends a message to
+    a single listener, which must record it with the label `to_one`.
     """
 
     def marks(jobs):
@@ -60,8 +61,8 @@ def delivered(to_all, to_one=None):
 
 @dataclass(frozen=True)
 class Framework:
-    """A framework under test. `sender` is a script in frameworks/ that sends jobs, and `worker` is the
-    worker's command line, if any.
+    """A framework under test. `sender` is a script in frameworks/ that sends jobs. `worker` is the command
+    line that starts a worker, or is empty if the framework has no workers.
     """
 
     name: str
@@ -128,12 +129,23 @@ ALL = [
     Framework("dramatiq", "dramatiq_jobs.py", DRAMATIQ, idle_timeout_s=60.0),
     Framework("bullmq", "bullmq_jobs.js", "node bullmq_jobs.js work", idle_timeout_s=60.0),
     Framework("bull", "bull_jobs.js", "node bull_jobs.js work", idle_timeout_s=60.0),
-    Framework("channels", "channels_groups.py", f"{CHANNELS} listen", delivered("group", "channel"), is_listener=True, losses_per_kill=6),
-    Framework("channels-pubsub", "channels_groups.py pubsub", f"{CHANNELS} listen pubsub", delivered("group"), **PUBSUB),
+    Framework(
+        "channels", "channels_groups.py", f"{CHANNELS} listen", delivery_marks("group", "channel"),
+        is_listener=True, losses_per_kill=6,
+    ),
+    Framework(
+        "channels-pubsub", "channels_groups.py pubsub", f"{CHANNELS} listen pubsub",
+        delivery_marks("group"), **PUBSUB,
+    ),
     Framework("django-redis", "django_cache.py", expected=each_count_once, guarantee=AT_MOST_ONCE),
     Framework("redis-py-lock", "redis_locks.py"),
     Framework("redlock", "node_redlock.js"),
     Framework("flask-limiter", "flask_limits.py", expected=half_allowed, guarantee=AT_MOST_ONCE),
-    Framework("socket.io", "socketio_rooms.js", f"{SOCKET_IO} listen", delivered("all", "room"), **PUBSUB),
-    Framework("socket.io-streams", "socketio_rooms.js streams", f"{SOCKET_IO} listen streams", delivered("all", "room"), **PUBSUB),
+    Framework(
+        "socket.io", "socketio_rooms.js", f"{SOCKET_IO} listen", delivery_marks("all", "room"), **PUBSUB
+    ),
+    Framework(
+        "socket.io-streams", "socketio_rooms.js streams", f"{SOCKET_IO} listen streams",
+        delivery_marks("all", "room"), **PUBSUB,
+    ),
 ]

@@ -71,8 +71,8 @@ class Samples:
 
 
 class Generator:
-    """Generates commands from the random source `rng`. Each command is built according to its grammar, and
-    some commands are then mutated so that they violate it.
+    """Generates commands with the random number generator `rng`. Each command is built according to its
+    grammar, and some commands are then mutated so that they violate the grammar.
     """
 
     def __init__(self, rng, samples):
@@ -95,7 +95,7 @@ class Generator:
         return spec.name.split("|") + args
 
     def key(self, group=None):
-        """Returns a random key, usually of a type that suits the command group `group`."""
+        """Returns a random key, usually of a type that the commands in `group`, such as `list`, accept."""
         rng, draw = self.rng, self.rng.random()
         keys = values.keys_for(rng, group)
         if self.focus_keys and draw > 0.05:

@@ -15,8 +15,8 @@ UNBLOCK_SECONDS = 0.03
 with `CLIENT UNBLOCK`.
 """
 RECEIVED_BYTES_MAX = 8 << 20
-"""A session disconnects once it has received more than this many bytes. That is a valid test too, because a
-client may disconnect at any time.
+"""A session disconnects once it has received more than this many bytes. Disconnecting early is a valid test
+too, because the server must cope with a client that disconnects at any time.
 """
 
 IRREGULAR = {"subscribe", "psubscribe", "ssubscribe", "unsubscribe", "punsubscribe", "sunsubscribe", "monitor", "client|reply", "quit"}
@@ -61,10 +61,10 @@ class Session(threading.Thread):
     """Sends `requests` to `address`. Each request is a pair of a command name, such as `config|set`, and the
     list of arguments to send.
 
-    `style` is `plain` (one request at a time), `pipelined`, or `abandoned` (the client disconnects without
-    reading). If `may_close` is true, the server is allowed to close the connection early. When the thread has
-    ended, `finding` describes the failure, if any, and `succeeded` holds the names of the commands that got a
-    reply other than an error.
+    `style` is `plain` (one request at a time), `pipelined`, or `disconnect-without-reading` (the client sends
+    all requests and reads no replies). If `may_close` is true, the server is allowed to close the connection
+    early. When the thread has ended, `finding` describes the failure, if any, and `succeeded` holds the names
+    of the commands that got a reply other than an error.
     """
 
     def __init__(self, address, requests, style, may_close):
@@ -88,9 +88,10 @@ class Session(threading.Thread):
         except _EndSession:
             pass
         except OSError as error:
-            self.finding = None if self.may_close else f"{self.address} after {self.reply_count} replies: {error}"
+            failure = f"{self.address} failed after {self.reply_count} replies: {error}"
+            self.finding = None if self.may_close else failure
         except (Finding, ValueError) as error:
-            self.finding = f"{self.address} after {self.reply_count} replies: {error}"
+            self.finding = f"{self.address} failed after {self.reply_count} replies: {error}"
         finally:
             self.released.set()
 
@@ -100,7 +101,7 @@ class Session(threading.Thread):
         # connection only after it has run all earlier requests.
         requests = [*self.requests, ("quit", ["QUIT"])]
         unsent = [encode(args) for _, args in requests]
-        if self.style == "abandoned":
+        if self.style == "disconnect-without-reading":
             connection.socket.sendall(b"".join(unsent[:-1]))
             return
         for name, _ in requests:
@@ -127,12 +128,13 @@ class Session(threading.Thread):
             self._record_reply(name, self._next_reply(connection))
 
     def _drain(self, connection, name):
-        """Reads until the server closes the connection. `name` is the first `IRREGULAR` command."""
+        """Reads until the server closes the connection. `name` is the session's first `IRREGULAR` command.
+        """
         if self.reply_count == len(self.requests):
             if (reply := self._next_reply(connection)) != b"+OK\r\n" and not self.may_close:
                 raise Finding(f"an extra or malformed reply: {reply[:200]!r}")
-        # TCP resets the connection if the server closes it at a fuzzed QUIT without reading the later
-        # requests.
+        # If a fuzzed QUIT makes the server close the connection before it has read the later requests, TCP
+        # resets the connection.
         with contextlib.suppress(ConnectionResetError):
             self._record_reply(name, connection.reader.read())
 

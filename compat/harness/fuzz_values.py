@@ -1,4 +1,4 @@
-"""The keys that the command fuzzer starts from, and the values that it uses as arguments.
+"""The test keys that the command fuzzer creates, and the values that it uses as arguments.
 
 The fuzzer draws each argument from a *pool*, which is a pair of lists. The first list has ordinary values,
 which the server's argument parser accepts. The second list has edge cases.
@@ -89,8 +89,9 @@ key's name.
 """
 
 KEY_GROUPS = {"bitmap": ["string"], "gyre": ["string"], "geo": ["geo", "geo", "sorted-set"], "sorted-set": ["sorted-set"] * 4 + ["set"]}
-"""Maps a command group to the groups in `KEYS` whose keys its commands accept. A group that is listed several
-times is chosen more often. A command group without an entry uses the group of the same name in `KEYS`.
+"""For a group of commands, lists the entries of `KEYS` from which those commands take their keys. An entry
+that is listed several times is chosen more often. A group of commands that is missing from this dict uses the
+entry of `KEYS` that has the same name as the group.
 """
 
 ALL_KEYS = [key for keys in KEYS.values() for key in keys]
@@ -180,7 +181,8 @@ SETTING_VALUES = [0, 0, 1, 1, 2, 10, 100, 60_000, 86_400, 1_000_000, "1mb", "171
 
 
 def keys_for(rng, group):
-    """Returns a group of `KEYS` whose keys suit the command group `group`, or an empty dict if there is none.
+    """Returns an entry of `KEYS` that holds keys of a type that the commands in `group` accept. Returns an
+    empty dict if there is no such entry.
     """
     return KEYS.get(rng.choice(KEY_GROUPS.get(group, [group])), {})
 

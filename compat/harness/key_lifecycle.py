@@ -1,13 +1,13 @@
-"""Generates commands for the differential test that repeatedly create and remove one key.
+"""Generates sequences of commands that repeatedly create and remove one key, for compat/differential.py.
 
-The key is created with different types, and is deleted or expires in every possible way. Once it has been
-created again, nothing of its earlier value or expiry time may be visible.
+The commands create the key with different types, and remove it in every possible way, including expiry. Once
+the key has been created again, nothing of its earlier value or expiry time may be visible.
 """
 
 from .random_commands import parse_templates
 
 KEY = b"a"
-# When these arguments are put before a command, they form a script that gives the key a 5 ms TTL and then
+# Prepending these arguments to a command wraps it in a script, which gives the key a TTL of 5 ms and then
 # runs the command. The caller must wait `EXPIRY_WAIT_SECONDS` after the script, so that the key has expired
 # before the next command.
 EXPIRE_AND_RUN = [b"EVAL", b"redis.call('PEXPIRE', KEYS[1], 5) redis.pcall(unpack(ARGV))", b"1", KEY]

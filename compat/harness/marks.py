@@ -15,6 +15,7 @@ READY, WRONG = "ready", "wrong"
 `WRONG` reports an error that a process has detected.
 """
 EXAMPLES_MAX = 5
+"""How many marks of each category, such as missing or duplicated, a failure message shows."""
 
 
 class Marks:
@@ -50,8 +51,8 @@ class Marks:
 
 
 def check_marks(framework, expected, seen, kills):
-    """Compares the marks that were `seen` with the `expected` ones, and describes what is wrong. Returns an
-    empty string if nothing is. `kills` is the number of times that a server was killed during the test.
+    """Compares the marks that were `seen` with the `expected` ones. Returns a description of the problems, or
+    an empty string if there are none. `kills` is the number of times a server was killed during the test.
     """
     seen = Counter({mark: count for mark, count in seen.items() if mark != READY})
     missing, surplus = expected - seen, seen - expected

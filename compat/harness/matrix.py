@@ -12,6 +12,8 @@ from harness import packages
 CLIENTS = os.path.join(packages.COMPAT_DIR, "clients")
 NODE = os.path.join(packages.COMPAT_DIR, "node")
 
+# The names of the cases. `COMMON` and `STANDALONE_ONLY` are shared by the clients. `CLI`, `PUBSUB` and
+# `BENCHMARK` are run only by the clients that list them in `own_cases`.
 COMMON = [
     "connect", "set", "strings", "collections", "binary", "empty", "unicode", "1mib", "64mib", "pipeline",
     "expiry", "counters", "mget-mset", "del-exists", "scan", "errors", "unknown", "reconnect",
@@ -32,7 +34,7 @@ class Client:
     `runtime` says how to start `runner`: `python` uses the current interpreter, `venv` uses a virtual
     environment with the client packages, `node` uses Node.js, and `rust` builds the Rust runner. `cluster` is
     true for a Redis Cluster client. `own_cases` lists the cases that this client runs in addition to the
-    common ones.
+    shared ones. redis-benchmark is an exception: it runs only its `own_cases`.
     """
 
     name: str

@@ -1,7 +1,7 @@
 """Installs pinned versions of the client packages outside the checkout.
 
-The cache directory is `$GYRE_CACHE`, by default `~/.cache/gyre/compat`. Each installation is named after a
-hash of its requirements file, so it is reused until that file changes.
+The cache directory is `$GYRE_CACHE`, by default `~/.cache/gyre/compat`. The directory of each installation
+is named after a hash of the file that lists its packages, so it is reused until that file changes.
 """
 
 import fcntl
@@ -24,7 +24,7 @@ def cache_dir():
 
 
 def python(folder="."):
-    """Returns the interpreter of a virtual environment in which `folder/requirements.txt` is installed."""
+    """Returns the interpreter of a virtual environment that has the packages of `folder/requirements.txt`."""
     requirements = os.path.join(COMPAT_DIR, folder, "requirements.txt")
     directory = install_dir("python", requirements, f"{sys.version_info.major}.{sys.version_info.minor}")
     interpreter = os.path.join(directory, "bin", "python")
@@ -38,7 +38,9 @@ def python(folder="."):
 
 
 def node_path(folder="node"):
-    """Returns a `node_modules` directory, for `NODE_PATH`, in which `folder/package.json` is installed."""
+    """Returns the value for `NODE_PATH`: a `node_modules` directory that has the packages of
+    `folder/package.json`.
+    """
     manifest = os.path.join(COMPAT_DIR, folder, "package.json")
     directory = install_dir("node", manifest)
 
@@ -52,7 +54,7 @@ def node_path(folder="node"):
 
 
 def rust_runner():
-    """Builds the Rust runner if it is out of date, and returns its path."""
+    """Returns the path of the program that tests the Rust clients (compat/rust). Builds it if necessary."""
     target = os.path.join(cache_dir(), "target")
     manifest = os.path.join(COMPAT_DIR, "rust", "Cargo.toml")
     environment = {**os.environ, "CARGO_TARGET_DIR": target}

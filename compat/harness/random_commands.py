@@ -14,8 +14,8 @@ FLOATS += [b"1e4932", b"1e4933", b"-1e4932", b"1e-4940", b"1e-5000", b"0x1p16383
 FLOATS += [b"9007199254740993", b"0.30000000000000004", b"1e400", b"123456789012345678901234567890"]
 OFFSETS = [b"0", b"1", b"2", b"5", b"7", b"8", b"9", b"31", b"44", b"100", b"1000", b"-1", b"-2", b"-5", b"-100"]
 OFFSETS += [b"536870911", b"536870912", b"4294967296", b"9223372036854775807", b"-9223372036854775808", b"x", b"1.5"]
-# Expiry times. Each one is in the past, now, or far in the future, so that no reply depends on how fast the
-# test runs.
+# Expiry times. Each valid one makes the key expire either immediately or far in the future, so that no reply
+# depends on how fast the test runs.
 SECONDS = [b"200000", b"100000", b"-1", b"0", b"9223372036854775807", b"9223372036854775", b"-9223372036854775808", b"x"]
 MILLIS = [b"1000000", b"100000500", b"-1", b"0", b"9223372036854775807", b"-9223372036854775808", b"1.5", b""]
 AT_SECONDS = [b"99999999999", b"33177117420", b"1", b"0", b"-5", b"9223372036854775807", b"9223372036854776", b"soon"]
@@ -75,10 +75,14 @@ POOLS = {
     "word": [b"x", b"", b"NX", b"GET", b"BIT", b"0"],
 }
 
-# Commands are generated from templates such as `SET key value set*`. An uppercase word is sent literally, and
-# a lowercase word is replaced by a value from its entry in `POOLS`. `name*` stands for zero to three of the
-# options in `OPTIONS[name]`. `name+` stands for one to four values from `POOLS[name]`, or for one to four
-# pairs of values if `PAIRS` has an entry for it.
+# Commands are generated from templates such as `SET key value set*`. The words of a template are expanded as
+# follows:
+# - An uppercase word is sent literally.
+# - A lowercase word is replaced by a value from its entry in `POOLS`. The word `command` is replaced by a
+#   whole command.
+# - `name*` stands for zero to three of the options in `OPTIONS[name]`.
+# - `name+` stands for one to four values from `POOLS[name]`, or for one to four pairs of values if `name+` is
+#   a key of `PAIRS`.
 OPTIONS = {
     "set": [*EXPIRY, "NX", "XX", "GET", "KEEPTTL"],
     "getex": [*EXPIRY, "PERSIST"],
@@ -254,8 +258,8 @@ def is_nondeterministic(args):
 
 
 def hits_redis_quirk(args):
-    """Whether Redis may store a different result than Gyre, because of a bug in Redis or because the Redis
-    version is older than 7.2.
+    """Whether the command may leave different data in Redis than in Gyre, because of a bug in Redis or
+    because the Redis server is older than 7.2.
 
     Redis's SORT may reject valid numbers (see the comment on `errno` in allowed.py), and its BITFIELD treats
     the minimum 64-bit integer as an overflow.

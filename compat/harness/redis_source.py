@@ -1,7 +1,7 @@
 """Downloads Redis's own test suite into the cache directory, and patches the suite for Gyre.
 
-The suite is taken from the Linux distribution's source package of Redis. It consists of Tcl files, which it
-calls *units*.
+The suite is taken from the Linux distribution's source package of Redis. It consists of Tcl files, which are
+called *units*.
 """
 
 import glob
@@ -13,7 +13,8 @@ from harness.packages import install_dir, install_once, run
 VERSION = "7.0"
 APT_SOURCES = "/etc/apt/sources.list"
 # The suite configures Redis's encodings and persistence. Gyre has no such settings, and the resulting error
-# would abort the unit. So the first patch skips the CONFIG commands for the settings that match this pattern.
+# would abort the unit. So the first entry of `PATCHES` makes the suite skip the CONFIG commands for the
+# settings that match this pattern.
 REDIS_ONLY_SETTINGS = "(hash|list|set|zset)-max-|list-compress-|hll-sparse-|sanitize-|save$|save |rdb-"
 # The end of the Tcl procedure through which the suite sends commands.
 CALL = '    [srv $level "client"] {*}$args\n}'
@@ -31,7 +32,8 @@ PATCHES = [
     # form too. Also avoid random scores below 0.001, which Tcl still formats differently.
     ("tests/test_helper.tcl", "set tcl_precision 17", "set tcl_precision 0"),
     ("tests/unit/type/zset.tcl", "set score [expr rand()]", "set score [expr {rand() + 1}]"),
-    # These tests are tagged as needing a dedicated server, but also work against an external one.
+    # These tests are tagged `external:skip`, which means that they need a server that the suite starts
+    # itself. Remove the tag, because they also work against an external server.
     ("tests/unit/pubsubshard.tcl", 'external:skip"}} {\n    test "SPUBLISH/SSUBSCRIBE basics"', '"}} {\n    test "SPUBLISH/SSUBSCRIBE basics"'),
     # The ACL tests also work against an external server, despite their tag. In addition, update the replies
     # that they expect: since Redis 7.2, permission errors name the user, and are worded differently for keys
@@ -44,7 +46,8 @@ PATCHES = [
     ("tests/unit/acl-v2.tcl", '"This user has', '"User command-test has'),
     ("tests/unit/acl-v2.tcl", "NOPERM*keys*", "NOPERM*key*"),
     ("tests/unit/acl.tcl", "NOPERM*channels*", "NOPERM*channel*"),
-    # Gyre has no MIGRATE, so disable the checks between these two comments.
+    # Gyre has no MIGRATE. Disable its checks by replacing the two Tcl comments around them with `if 0 {` and
+    # `}`.
     ("tests/unit/acl-v2.tcl", "        # Test migrate, which is marked with incomplete keys", "        if 0 {"),
     ("tests/unit/acl-v2.tcl", "        # Test SORT, which is marked with incomplete keys", "        }"),
     # This test assumes that one client's XREADGROUP blocks before another client's commands run. Wait until
@@ -55,8 +58,9 @@ PATCHES = [
         'STREAMS mystream "$"\n        r DEL mystream',
         'STREAMS mystream "$"\n        wait_for_blocked_clients_count 1\n        r DEL mystream',
     ),
-    # This test waits until any client is blocked. That may be a client that the previous test has just
-    # disconnected. `CLIENT UNBLOCK` then runs too early and has no effect, and the test hangs.
+    # This test waits until any client is blocked, but the blocked client may be one that the previous test
+    # has just disconnected. `CLIENT UNBLOCK` then runs too early and has no effect, and the test hangs. Wait
+    # for the test's own client instead.
     ("tests/unit/type/list.tcl", "wait_for_blocked_client\n        r client unblock $id", UNBLOCK),
     # Another client must push to the list before this blocking pop times out. Lengthen the timeout, so that
     # the test also passes on a busy machine.

@@ -25,9 +25,15 @@ DETAIL_CHARS_MAX = 500
 class Job:
     """The work that `run.py` gives to one runner.
 
-    `entry` is the address of the node to connect to. `cluster_entry` is the address for a client in cluster
-    mode, which may differ when the tests run against real Redis. `many` is the number of keys or commands in
-    the cases that use many of them, such as `scan` and `pipeline`. `flush` allows a case to flush databases.
+    - `client` is the name of the client in matrix.py.
+    - `entry` is the address of the node to connect to, and `nodes` lists the addresses of all nodes.
+    - `cluster_entry` is the address to which a standalone tool connects when it is run in cluster mode, as in
+      `redis-cli -c`. It differs from `entry` only with real Redis, whose Redis Cluster is a separate set of
+      servers.
+    - `cases` lists the names of the cases to run.
+    - `prefix` is a part of every key name, and is unique to this run.
+    - `many` is the number of keys or commands in the bulk cases, such as `scan` and `pipeline`.
+    - `flush` allows a case to flush databases.
     """
 
     client: str
@@ -135,8 +141,8 @@ def truncated_repr(value):
 
 
 def patterned_bytes(size):
-    """Returns `size` bytes of a pattern that repeats only every 65,537 bytes. Because that period is not a
-    multiple of any usual buffer size, a chunk that ends up at the wrong offset changes the value.
+    """Returns `size` bytes of a pattern that repeats only every 65,537 bytes. That period is not a multiple
+    of any usual buffer size, so a test notices if a chunk of the bytes ends up at the wrong offset.
     """
     period = bytes((i * 7 + (i >> 8) * 13 + (i >> 16)) & 0xFF for i in range(65_537))
     return (period * (size // len(period) + 1))[:size]

@@ -30,8 +30,8 @@ def free_ports(count):
 
 
 def free_base_port(count):
-    """Returns the first of `count` consecutive free loopback ports. The corresponding peer ports, on which
-    Gyre nodes talk to each other and which are 10,000 higher, are free too.
+    """Returns the first of `count` consecutive free loopback ports. For each of them, the port that is 10,000
+    higher is free too, because a Gyre node uses that port for connections with its peers.
     """
     for base in range(12_000 + os.getpid() % 100 * 40, 20_000, 40):
         ports = [port + offset for port in range(base, base + count) for offset in (0, 10_000)]
@@ -90,7 +90,7 @@ class Servers:
 
     @property
     def addresses(self):
-        """`host:port` of every node, running or not."""
+        """The `host:port` address of every node, whether it is running or not."""
         return [f"127.0.0.1:{port}" for port in self.ports]
 
     def __enter__(self):
@@ -130,7 +130,7 @@ class GyreCluster(Servers):
         self.processes = [None] * nodes
 
     def start(self, index):
-        """Starts or restarts node `index`, with its own directory and ports."""
+        """Starts or restarts node `index`. A restarted node keeps its data directory and its ports."""
         seeds = ",".join(f"127.0.0.1:{port}" for port in self.peer_ports)
         data_dir = os.path.join(self.directory, f"node{index}")
         os.makedirs(data_dir, exist_ok=True)
@@ -208,7 +208,7 @@ class RedisReference:
             ports = free_ports(count)
             if max(ports) <= 55_535:
                 return ports
-        raise RuntimeError(f"no {count} free ports below 55,536")
+        raise RuntimeError(f"could not find {count} free ports below 55,536")
 
     def __enter__(self):
         try:

@@ -11,7 +11,7 @@ PASSED, FAILED, NOT_RUN = "✓", "✗", "–"
 
 def render(clients, results):
     """Returns all tables as one string. Each client runs a case once per *entry node*, the node that it
-    connects to. A table shows ✓ only if all of those runs have passed.
+    connects to. A table shows ✓ only if the case has passed through every entry node.
     """
     shared = [case for case in matrix.COMMON + matrix.STANDALONE_ONLY if any(r["case"] == case for r in results)]
     parts = []

@@ -50,8 +50,8 @@ class Terminal:
             os.write(self.master, character.encode())
 
     def read_until(self, text):
-        """Reads until `text` appears, and returns the output up to and including it. Fails after
-        `WAIT_SECONDS`.
+        """Reads until `text` appears, and returns the output up to and including it. Fails if `text` has not
+        appeared within `WAIT_SECONDS`.
         """
         deadline = time.monotonic() + WAIT_SECONDS
         wanted = text.encode()

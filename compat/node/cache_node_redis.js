@@ -1,10 +1,11 @@
 'use strict';
-// A reader that compat/client_cache.py starts. Until stdin is closed, it reads two keys through node-redis's
-// client-side cache: `cache:busy`, which changes frequently, and `cache:quiet`, which never changes.
+// compat/client_cache.py starts this script to measure how long a client-side cache stays stale. Until stdin
+// is closed, the script repeatedly reads two keys through node-redis's cache: `cache:busy`, which changes
+// frequently, and `cache:quiet`, which never changes.
 //
-// For each value of `cache:busy`, it prints the value and the times at which it first and last read that
-// value, in milliseconds since the Unix epoch. The last line is `quiet N 0`, where N is the number of reads
-// of `cache:quiet`. The 0 only gives that line three fields, like the other lines.
+// For each value of `cache:busy`, the script prints the value and the times at which it first and last read
+// that value, in milliseconds since the Unix epoch. The last line is `quiet N 0`, where N is the number of
+// reads of `cache:quiet`. The 0 is only padding, so that this line has three fields like the other lines.
 
 const { createClient } = require('redis');
 

@@ -38,6 +38,7 @@ function standaloneAdapter(redis) {
 }
 
 function clusterAdapter(cluster, job) {
+  // The entry node is the node to which the client first connected.
   const entryNode = () => cluster.nodes('master').find((each) => `${each.options.host}:${each.options.port}` === job.entry);
   return adapter(cluster, {
     async callEntry(args) {
@@ -59,8 +60,8 @@ function clusterAdapter(cluster, job) {
 }
 
 /**
- * Returns an adapter for `client`. It has the client's own methods under uppercase names, the helper methods
- * that are the same for standalone and cluster clients, and the methods in `extra`.
+ * Returns an adapter for `client`. The adapter has the client's own methods under uppercase names, the helper
+ * methods that are the same for standalone and cluster clients, and the methods in `extra`.
  */
 function adapter(client, extra) {
   const common = {

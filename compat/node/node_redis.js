@@ -37,6 +37,7 @@ function standaloneAdapter(client) {
 }
 
 function clusterAdapter(cluster, job) {
+  // The entry node is the node to which the client first connected.
   const entryNode = async () => cluster.nodeClient(cluster.masters.find((each) => each.address === job.entry));
   return adapter(cluster, {
     call: (key, ...args) => cluster.sendCommand(key, false, args),
@@ -50,8 +51,8 @@ function clusterAdapter(cluster, job) {
 }
 
 /**
- * Returns an adapter for `client`. It has the client's own methods, the helper methods that are the same for
- * standalone and cluster clients, and the methods in `extra`.
+ * Returns an adapter for `client`. The adapter has the client's own methods, the helper methods that are the
+ * same for standalone and cluster clients, and the methods in `extra`.
  */
 function adapter(client, extra) {
   const common = {

@@ -9,7 +9,10 @@
 const CASE_MS = 100_000;
 const DETAIL_CHARS_MAX = 500;
 
-/** Parses the command line into a job: the client to test, the nodes, the cases to run, and their options. */
+/**
+ * Parses the command line into a job: the client to test, the nodes, the cases to run, and their options.
+ * `Job` in harness/runner.py explains the fields.
+ */
 function parseArguments(argv) {
   const job = { many: 10_000, flush: false };
   for (let i = 0; i < argv.length; i += 1) {

@@ -17,12 +17,14 @@
 //   call(key, ...args)                   sends any command; a cluster client routes it by `key`
 //   pipeline(commands)                   returns the replies in order, with errors as Error values
 //   scan(match)                          returns every key that matches the pattern
-//   listen(channel, pattern, onMessage)  subscribes to both, and returns a function that unsubscribes
-//   callEntry(args)                      sends any command to `job.entry`, the node first connected to
+//   listen(channel, pattern, onMessage)  subscribes to the channel and to the pattern, and returns a function
+//                                        that unsubscribes
+//   callEntry(args)                      sends any command to the entry node (`job.entry`)
 //   nodes()                              returns a client for each node that a cluster client has found
 //   close()                              disconnects
 //
-// The uppercase methods take a list of keys as an array, and the pairs of MSET as an object.
+// The entry node is the node to which the client first connected. The uppercase methods take a list of keys
+// as an array, and the key-value pairs of MSET as an object.
 
 const { equal, between, sleep, eventually } = require('./runner.js');
 
@@ -63,7 +65,7 @@ async function pubsub(job, open) {
   const unsubscribers = await Promise.all(clients.map((each, i) => each.listen(channel, pattern, (text) => received[i].push(text))));
   const texts = clients.map((_, i) => `from ${i}`);
   for (const [i, publisher] of clients.entries()) {
-    equal(await publisher.PUBLISH(channel, texts[i]), 2 * clients.length, 'receivers');
+    equal(await publisher.PUBLISH(channel, texts[i]), 2 * clients.length, 'number of receivers');
     for (let polls = 0; polls < 1000 && received.some((messages) => messages.length < 2 * (i + 1)); polls += 1) await sleep(10);
   }
   for (const messages of received) equal(messages, texts.flatMap((text) => [text, text]));
@@ -114,11 +116,11 @@ async function set(client, job) {
   equal(await client.PEXPIRETIME(key), at * 1000 + 7);
   equal(await client.setWith(key, '6', { KEEPTTL: true }), 'OK');
   equal(await client.PEXPIRETIME(key), at * 1000 + 7, 'PEXPIRETIME after KEEPTTL');
-  equal(await client.setWith(key, '7', { NX: true }), null, 'SET NX of a present key');
+  equal(await client.setWith(key, '7', { NX: true }), null, 'SET NX of an existing key');
   equal(await client.setWith(key, '8', { XX: true }), 'OK');
   equal(await client.TTL(key), -1, 'TTL after a plain SET');
   equal(await client.setWith(key, '9', { GET: true }), '8');
-  equal(await client.setWith(key, '10', { NX: true, GET: true }), '9', 'SET NX GET of a present key');
+  equal(await client.setWith(key, '10', { NX: true, GET: true }), '9', 'SET NX GET of an existing key');
   equal(await client.setWith(key, '11', { PX: 50_000, XX: true, GET: true }), '9');
   between(await client.PTTL(key), 48_000, 50_000, 'PTTL after PX XX GET');
   equal(await client.DEL(key), 1);
@@ -275,14 +277,14 @@ async function pipeline(client, job) {
     commands.push(['SET', key, String(i)], ['GET', key]);
   }
   const replies = await client.pipeline(commands);
-  equal(replies.length, half * 2, 'replies');
+  equal(replies.length, half * 2, 'number of replies');
   replies.forEach((reply, i) => equal(reply, i % 2 === 0 ? 'OK' : String((i - 1) / 2), `reply ${i}`));
   const key = job.key('pipeline', 'mixed');
   const mixed = await client.pipeline([['SET', key, 'text'], ['INCR', key], ['GET', key], ['DEL', key]]);
   equal(mixed[1] instanceof Error, true, 'the reply to INCR of a non-number is an error');
   equal([mixed[0], mixed[2], mixed[3]], ['OK', 'text', 1]);
   const deleted = await client.pipeline(Array.from({ length: half }, (_, i) => ['DEL', job.untaggedKey('pipeline', i)]));
-  equal(deleted.reduce((sum, n) => sum + n, 0), half, 'deleted');
+  equal(deleted.reduce((sum, n) => sum + n, 0), half, 'number of deleted keys');
 }
 
 async function expiry(client, job) {
@@ -326,7 +328,7 @@ async function rebalancing(client, job) {
       equal(await eventually(() => client.GET(key)), String(rounds), key);
     }
   }
-  between(rounds, 10, Infinity, 'rounds');
+  between(rounds, 10, Infinity, 'number of times that all keys were written');
 }
 
 async function counters(client, job) {
@@ -376,7 +378,7 @@ async function scan(client, job, isCluster) {
   // the whole cluster.
   if (!isCluster) equal(found.length, expected.size, 'keys found, including duplicates');
   const unlinked = await client.pipeline([...expected].map((key) => ['UNLINK', key]));
-  equal(unlinked.reduce((sum, n) => sum + n, 0), expected.size, 'unlinked');
+  equal(unlinked.reduce((sum, n) => sum + n, 0), expected.size, 'number of unlinked keys');
 }
 
 async function errors(client, job) {

@@ -1,6 +1,7 @@
-//! Fuzzes the causal contexts of one key, including forged ones with a valid checksum. Each context must
-//! correspond to exactly one token (the text form of a context, which clients see). The key must stay
-//! readable after sibling writes with any context.
+//! Fuzzes the causal contexts of one key, including contexts that a client has forged. Clients see a context
+//! as a *token*: a string that encodes the context and a checksum (it is unrelated to the tokens of the
+//! ring). Each context must correspond to exactly one token. The key must stay readable after sibling writes
+//! with any context.
 #![no_main]
 
 use gyre_cluster::rmw::Rmw;
@@ -9,20 +10,23 @@ use gyre_fuzz::{KEY, Key, parts};
 use gyre_storage::KeyRef;
 use libfuzzer_sys::fuzz_target;
 
-const CLUSTER: u128 = 1;
+const CLUSTER_ID: u128 = 1;
 
 fuzz_target!(|input: &[u8]| {
     let (mut key, key_ref) = (Key::default(), KeyRef::new(0, KEY));
     let assert_token_round_trips = |context: CausalContext| {
         assert_eq!(
-            CausalContext::from_token(context.token(CLUSTER, key_ref).as_bytes(), CLUSTER, key_ref),
+            CausalContext::from_token(context.token(CLUSTER_ID, key_ref).as_bytes(), CLUSTER_ID, key_ref),
             Ok(context)
         );
     };
-    if let Ok(context) = CausalContext::from_token(input, CLUSTER, key_ref) {
-        assert_eq!(context.token(CLUSTER, key_ref).as_bytes(), input);
+    if let Ok(context) = CausalContext::from_token(input, CLUSTER_ID, key_ref) {
+        assert_eq!(context.token(CLUSTER_ID, key_ref).as_bytes(), input);
     }
+    // Split the input into byte strings. The first byte of each selects a write, and the rest is the context
+    // of that write.
     for (command, context) in parts(input).filter_map(<[u8]>::split_first) {
+        // Decode the context directly, as if a client had sent it in a token with a valid checksum.
         let Ok(forged) = CausalContext::decode(context) else { continue };
         assert_token_round_trips(forged);
         key.apply_rmw(&match command % 4 {

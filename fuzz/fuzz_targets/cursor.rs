@@ -11,7 +11,8 @@ use gyre_fuzz::client::commands::options::{parse_cursor, parse_scan};
 use gyre_fuzz::{Key, split_args};
 use libfuzzer_sys::fuzz_target;
 
-/// Each scan command, paired with a collection of the matching type that is too large for one reply.
+/// Each scan command, paired with a key that holds the type of collection that the command scans. Each
+/// collection is too large to be returned in one reply.
 static KEYS: LazyLock<[(&str, Key); 3]> = LazyLock::new(|| {
     let numbers: Vec<String> = (0..300).map(|number| number.to_string()).collect();
     [("hset", "hscan"), ("sadd", "sscan"), ("zadd", "zscan")].map(|(add, scan)| {

@@ -1,6 +1,6 @@
-//! Fuzzes Gyre's parsing of HTTP request targets (path and query) and headers. It skips those that hyper, the
-//! HTTP library, would already have rejected. The first line of the input is the request target, and each
-//! further line is the value of one header.
+//! Fuzzes Gyre's parsing of HTTP request targets (path and query) and headers. Request targets and header
+//! values that hyper, the HTTP library, would reject are skipped, because they never reach Gyre's code. The
+//! first line of the input is the request target, and each further line is the value of one header.
 #![no_main]
 
 use std::hint::black_box;

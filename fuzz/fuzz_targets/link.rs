@@ -1,5 +1,5 @@
-//! Fuzzes the bytes that a node receives on a link to a peer. The handshake must never accept fuzzed bytes as
-//! an authenticated peer. The bytes must also decode to the same messages, no matter how they are split into
+//! Fuzzes the bytes that a node receives on a link to a peer. Fuzzed bytes must never pass the authentication
+//! in the handshake. The bytes must also decode to the same messages, no matter how they are split into
 //! reads.
 #![no_main]
 
@@ -16,7 +16,7 @@ fn assert_never_authenticates<'p>(mut handshake: Handshake, chunks: impl Iterato
             Ok(progress) => {
                 assert_eq!(progress.peer, None, "the handshake must not authenticate");
                 buffer.drain(..progress.consumed);
-                assert!(buffer.len() < HANDSHAKE_BYTES_MAX, "unauthenticated input must be bounded");
+                assert!(buffer.len() < HANDSHAKE_BYTES_MAX, "the buffered handshake bytes must be limited");
             }
             Err(error) => {
                 return assert!(
@@ -61,8 +61,8 @@ fuzz_target!(|input: &[u8]| {
         versions: (1, 1),
     };
     // Derive the secret from the input. With a constant secret, the bytes by which a peer proves that it
-    // knows the secret could be constant too. The fuzzer observes comparisons, so it would learn those bytes
-    // and authenticate.
+    // knows the secret could be constant too. The fuzzer sees the operands of the comparisons that the code
+    // makes, so it would learn those bytes and pass the authentication.
     let secret = ClusterSecret([b"secret", input].concat());
     assert_never_authenticates(Handshake::accept(&identity, 2, &secret, [1; 32]), chunks());
     assert_never_authenticates(Handshake::dial(&identity, 1, &secret, [1; 32], &mut Vec::new()), chunks());

@@ -13,7 +13,7 @@ use gyre_cluster::topology::Topology;
 use gyre_cluster::transaction;
 use libfuzzer_sys::fuzz_target;
 
-/// Asserts that, if `bytes` decode, the re-encoded result also decodes.
+/// If `$bytes` can be decoded, encodes the decoded value, and asserts that the new bytes can be decoded too.
 macro_rules! assert_reencodes {
     ($bytes:expr, $decode:expr, $encode:expr) => {
         if let Ok(decoded) = $decode($bytes) {
@@ -22,7 +22,7 @@ macro_rules! assert_reencodes {
     };
 }
 
-/// Wraps an encoder that appends to a buffer in a function that returns the encoded bytes.
+/// Turns `encode`, which appends to a buffer, into a function that returns the encoded bytes.
 fn to_vec_with<T>(encode: fn(&T, &mut Vec<u8>)) -> impl Fn(&T) -> Vec<u8> {
     move |message| {
         let mut out = Vec::new();
@@ -31,8 +31,8 @@ fn to_vec_with<T>(encode: fn(&T, &mut Vec<u8>)) -> impl Fn(&T) -> Vec<u8> {
     }
 }
 
-/// Merges the topology in `bytes`, if it decodes, into `local`, and asserts that the result is still
-/// decodable.
+/// If `bytes` hold a valid topology, merges that topology into `local`, and asserts that the result can be
+/// encoded and decoded again.
 fn merge(local: &mut Option<Topology>, bytes: &[u8]) {
     let Ok(remote) = Topology::decode(bytes) else { return };
     let local = local.get_or_insert_with(|| remote.clone());

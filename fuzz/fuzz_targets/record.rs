@@ -1,5 +1,6 @@
-//! Fuzzes the rows, records and read-modify-writes that peers send for one key, by merging, comparing and
-//! reading them.
+//! Fuzzes the rows, records and read-modify-writes that peers send for one key. Each row or record is
+//! compared with the key's current record and merged into it, and each read-modify-write is applied to that
+//! record. At the end, the key is read.
 #![no_main]
 
 use std::hint::black_box;

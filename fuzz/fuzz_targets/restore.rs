@@ -1,7 +1,8 @@
 //! Fuzzes the readers of RDB and append-only files, and the decoding of `RESTORE` payloads.
 //!
-//! The whole input is read as a file of each kind. Then its first part (see `gyre_fuzz::parts`) gets a valid
-//! checksum and is restored as a payload. Each further part is run as a command on the restored key.
+//! The whole input is read as a file of each kind. Then `gyre_fuzz::parts` splits the input at a separator. A
+//! valid checksum is appended to the first part, and the result is restored as a `RESTORE` payload. Each
+//! further part is run as a command on the restored key.
 #![no_main]
 
 use std::hint::black_box;

@@ -14,8 +14,9 @@ use gyre_storage::{
 pub const KEY: &[u8] = b"key";
 pub const NOW: UnixMillis = UnixMillis(1_700_000_000_000);
 const ACTOR: u64 = 7;
-/// A few input bytes can legitimately create a string of gigabytes. If the key holds a string above this
-/// size, the string is neither read in full nor modified further.
+/// A few bytes of fuzzer input can form a valid command, such as `SETRANGE`, that creates a string of
+/// gigabytes. If the key holds a string above this size, the string is neither read in full nor modified
+/// further.
 const STRING_BYTES_MAX: usize = 1 << 16;
 
 /// The record of the key [`KEY`].
@@ -23,18 +24,21 @@ const STRING_BYTES_MAX: usize = 1 << 16;
 pub struct Key(pub Record);
 
 impl Key {
-    /// Applies `rmw` as the key's primary. Returns `None` if it is rejected.
+    /// Applies `rmw` as the key's primary would. Returns `None` if `rmw` fails, or if it is skipped because
+    /// it could use too much memory.
     pub fn apply_rmw(&mut self, rmw: &Rmw<'_>) -> Option<RmwReply> {
-        // These commands can extend a string to a huge length. A plain string then stores only the chunks
-        // that changed, but the value of a counter or of siblings is rewritten in full. Reject that case,
-        // because it would allocate the whole string.
+        // `SETRANGE`, `SETBIT` and `BITFIELD` can extend a string to a huge length. For a plain string that
+        // is cheap, because only the *chunks* (4 KiB pieces) that changed are written. But if the key holds a
+        // counter or siblings, its value is rewritten in full. Skip the command in that case, because it
+        // would allocate the whole string.
         let may_grow = matches!(rmw, Rmw::SetRange { .. } | Rmw::SetBit { .. } | Rmw::BitField { .. });
         let is_rewritten_in_full =
             || self.0.text(NOW).is_none() && (self.0.is_live(NOW) || self.0.has_siblings());
         if self.is_too_long() || may_grow && is_rewritten_in_full() {
             return None;
         }
-        // The new row's timestamp. It also numbers the write in the dotted version vector.
+        // The new row's timestamp. For a sibling write, it is also the event number that identifies the write
+        // in the dotted version vector.
         let event = newest_version_in_context(rmw, &self.0).ok()?.hlc.0.checked_add(1)?;
         let effect = if rmw.has_context() {
             apply_in_context(rmw, &self.0, NOW, Dot { event, actor: ACTOR }).ok()?
@@ -54,7 +58,8 @@ impl Key {
         self.apply_rmw(&Rmw::Collection { commands: &commands })
     }
 
-    /// Exercises the read paths of clients, replicas and tombstone GC.
+    /// Reads the record in the ways in which client commands, replication and tombstone GC read it, to check
+    /// that none of them panics.
     pub fn read(&self) {
         let record = &self.0;
         let newest = record.newest_version();
@@ -82,7 +87,7 @@ impl Key {
 
     /// Whether the key holds a string that is longer than [`STRING_BYTES_MAX`]. A modified long string is
     /// stored in numbered chunks, so this looks for a chunk beyond the limit. `ElementId::REWRITTEN` is
-    /// excluded, because it is a marker that sorts after all chunks.
+    /// excluded, because it is not the ID of a chunk, but of a marker that sorts after all chunks.
     fn is_too_long(&self) -> bool {
         let ids_over_limit = ElementId::chunk(STRING_BYTES_MAX / CHUNK_BYTES)..ElementId::REWRITTEN;
         self.0.elements().is_some_and(|elements| {

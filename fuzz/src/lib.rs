@@ -29,7 +29,8 @@ pub mod client {
 }
 
 /// Some targets need several byte strings, such as a sequence of messages. They split one fuzzer input into
-/// *parts* at this separator. Unlike a length prefix, a separator stays valid when the fuzzer inserts bytes.
+/// *parts* at this separator. Length prefixes would not work as well, because they become wrong when the
+/// fuzzer inserts bytes.
 const SEPARATOR: &[u8] = b"\n--\n";
 const PARTS_MAX: usize = 16;
 

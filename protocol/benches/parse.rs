@@ -9,7 +9,8 @@ use redis_protocol::resp2;
 /// The number of requests in one read buffer, as a pipelining client sends them.
 const PIPELINE_DEPTH: usize = 16;
 
-/// Named pipelines of the requests that `redis-benchmark -d 64` sends (64-byte values).
+/// The pipelines to parse, each with its benchmark name. A pipeline repeats one of the requests that
+/// `redis-benchmark -d 64` sends (`-d 64` selects 64-byte values).
 fn pipelines() -> [(&'static str, Vec<u8>); 3] {
     let set = format!("*3\r\n$3\r\nSET\r\n$16\r\nkey:000000000001\r\n$64\r\n{}\r\n", "x".repeat(64));
     [

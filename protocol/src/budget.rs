@@ -4,9 +4,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Up to this many bytes of a [`Reservation`] do not count against its budget. Small requests therefore never
-/// fail because large ones have exhausted the budget, and they never update the atomic counter that all
-/// threads share.
+/// Up to this many bytes of a [`Reservation`] do not count against its budget. Small requests therefore
+/// succeed even when large ones have exhausted the budget. Small requests also never update the atomic
+/// counter that all threads share.
 pub const UNCOUNTED_BYTES: usize = 64 << 10;
 
 /// A memory limit that is shared by [reservations](Reservation) on all threads.
@@ -17,7 +17,7 @@ pub struct MemoryBudget {
 }
 
 impl MemoryBudget {
-    /// A budget of `bytes_max`, none of it used.
+    /// Creates an unused budget of `bytes_max` bytes.
     pub fn new(bytes_max: usize) -> Arc<MemoryBudget> {
         Arc::new(MemoryBudget { bytes_max, used_bytes: AtomicUsize::new(0) })
     }
@@ -51,7 +51,7 @@ impl Reservation {
         self.bytes
     }
 
-    /// Reserves `bytes` more. Call it before allocating them.
+    /// Grows the reservation by `bytes`. Call this method before allocating that memory.
     ///
     /// # Errors
     /// [`BudgetExhausted`] if the budget has too few bytes left. The reservation is then unchanged.
@@ -69,7 +69,7 @@ impl Reservation {
         Ok(())
     }
 
-    /// Returns `bytes` to the budget.
+    /// Shrinks the reservation by `bytes`, which makes that memory available to other requests.
     ///
     /// # Panics
     /// If the reservation is smaller than `bytes`.
@@ -89,6 +89,7 @@ impl Drop for Reservation {
     }
 }
 
+/// How much of a reservation of size `bytes` counts against the budget.
 fn counted_bytes(bytes: usize) -> usize {
     bytes.saturating_sub(UNCOUNTED_BYTES)
 }
@@ -111,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reservations_share_the_budget_and_return_it_when_dropped() {
+    fn reservations_share_the_budget_and_release_their_bytes_when_dropped() {
         let budget = MemoryBudget::new(100);
         let (mut first, mut second) = (budget.reservation(), budget.reservation());
         assert_eq!(first.grow(UNCOUNTED_BYTES + 60), Ok(()));

@@ -4,8 +4,9 @@
 /// Redis's `double2ll`.
 const INTEGER_MAGNITUDE_MAX: f64 = 4_611_686_018_427_387_904.0;
 
-/// Formats `value` like Redis's `d2string`: as an integer if it is one, and otherwise with the fewest digits
-/// that round-trip, choosing between plain and scientific notation as Redis's `fpconv_dtoa` does.
+/// Formats `value` like Redis's `d2string`: a whole number up to 2^62 in magnitude is written as an integer,
+/// and any other number with the fewest digits that parse back to the same value. The choice between plain
+/// and scientific notation follows Redis's `fpconv_dtoa`.
 pub fn format(value: f64) -> String {
     if value.is_nan() {
         return "nan".to_owned();

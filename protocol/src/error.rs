@@ -4,8 +4,8 @@ use thiserror::Error;
 
 /// Why a request cannot be parsed. The rest of the input on that connection cannot be parsed either.
 ///
-/// Send [`ProtocolError::to_string`] as an error reply, except for [`ProtocolError::Http`], and then close
-/// the connection.
+/// The caller should send [`ProtocolError::to_string`] as an error reply, and then close the connection.
+/// After [`ProtocolError::Http`], it should close the connection without a reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum ProtocolError {
     /// The count after `*` is invalid or exceeds [`crate::Limits::arguments_max`].
@@ -30,7 +30,8 @@ pub enum ProtocolError {
     /// An inline command is longer than [`crate::Limits::inline_bytes_max`].
     #[error("ERR Protocol error: too big inline request")]
     InlineTooLong,
-    /// A quote of an inline command is not closed, or text follows the closing quote.
+    /// A quoted string in an inline command is not closed, or its closing quote is followed by something
+    /// other than whitespace.
     #[error("ERR Protocol error: unbalanced quotes in request")]
     UnbalancedQuotes,
     /// The request has more arguments than an unauthenticated client may send.

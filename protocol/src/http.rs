@@ -1,7 +1,8 @@
 //! Detects HTTP among inline commands, to prevent cross-protocol scripting attacks from web browsers.
 //!
 //! A web page can send any body to any address, including localhost, and the body's lines would parse as
-//! commands. The connection must therefore be closed before the body, at the request line or the headers.
+//! commands. The node must therefore recognize HTTP by its request line or headers, and close the connection
+//! before it parses the body.
 
 use crate::request::Args;
 
@@ -13,8 +14,8 @@ pub fn is_http_keyword(name: &[u8]) -> bool {
 /// Whether the inline command `args` is part of an HTTP request: it starts with a name matched by
 /// [`is_http_keyword`], or is a request line with any method (RFC 9112, section 3).
 ///
-/// Redis checks only for the keywords. But a web page can choose any method, including a command name, and
-/// Redis would then execute the request line as that command.
+/// Redis checks only for the names `POST` and `Host:`. But a web page can choose any method, including a
+/// command name, and Redis would then execute the request line as that command.
 pub(crate) fn is_http_line(args: Args<'_>) -> bool {
     is_http_keyword(args.arg(0)) || (args.len() == 3 && args.arg(2).starts_with(b"HTTP/"))
 }
@@ -25,7 +26,7 @@ mod tests {
     use crate::request::OwnedArgs;
 
     #[test]
-    fn request_lines_of_any_method_and_host_headers_are_http() {
+    fn host_headers_and_request_lines_with_any_method_are_recognized_as_http() {
         let is_http = |line: &str| is_http_line(line.split(' ').collect::<OwnedArgs>().args());
         for line in
             ["POST / HTTP/1.1", "post", "PUT /x HTTP/1.1", "SET /key HTTP/1.1", "host: localhost:6379"]

@@ -5,10 +5,10 @@ use crate::request::Span;
 /// Splits `line` into arguments, appending their unquoted bytes to `bytes` and the range of each argument
 /// within `bytes` to `spans`. Returns `None` if the quotes are unbalanced.
 ///
-/// `"…"` supports the escapes `\n \r \t \b \a \xHH`, and `\` before any other character stands for that
-/// character. `'…'` supports only `\'`. A quote may open in the middle of an argument, but a closing quote
-/// must be followed by a space or the end of the line. A NUL byte ends the line, as it does in Redis, which
-/// treats the line as a C string.
+/// Double quotes support the escapes `\n \r \t \b \a \xHH`, and `\` before any other character stands for
+/// that character. Single quotes support only `\'`. A quote may open in the middle of an argument, but a
+/// closing quote must be followed by a space or the end of the line. A NUL byte ends the line, as it does in
+/// Redis, which treats the line as a C string.
 pub(crate) fn split(line: &[u8], bytes: &mut Vec<u8>, spans: &mut Vec<Span>) -> Option<()> {
     let line = line.split(|byte| *byte == 0).next().unwrap_or_default();
     let mut rest = line;
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn double_quotes_support_all_escapes_and_single_quotes_only_an_escaped_quote() {
+    fn double_quotes_support_all_escapes_but_single_quotes_support_only_an_escaped_quote() {
         assert_eq!(
             split_args(br#""a\n\r\t\b\a\x00\xfF\q\"" 'b\n\''"#).unwrap(),
             [&b"a\n\r\t\x08\x07\x00\xffq\""[..], br"b\n'"]
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_quotes_are_an_empty_argument() {
+    fn an_empty_pair_of_quotes_yields_an_empty_argument() {
         assert_eq!(split_args(br#"SET k """#).unwrap(), [&b"SET"[..], b"k", b""]);
         assert_eq!(split_args(b"''").unwrap(), [b""]);
     }

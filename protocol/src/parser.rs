@@ -20,7 +20,8 @@ use crate::request::{Args, Span};
 /// needed more, the excess is freed.
 const RETAINED_SPANS_MAX: usize = 1024;
 
-/// Capacity for unquoted inline arguments that is retained between requests, in bytes.
+/// Between requests, the parser keeps at most this many bytes of capacity in the buffer that holds the
+/// arguments of an inline command.
 const RETAINED_INLINE_BYTES_MAX: usize = 4096;
 
 /// Size limits for one request. A request is rejected as soon as it announces a size above a limit.
@@ -30,7 +31,7 @@ pub struct Limits {
     pub bulk_bytes_max: usize,
     /// Maximum number of arguments, including the command name.
     pub arguments_max: usize,
-    /// Maximum size of an inline command, and of a count or length line.
+    /// Maximum size of an inline command, and of a `*count` or `$length` line.
     pub inline_bytes_max: usize,
     /// Maximum size of a whole request (Redis: `client-query-buffer-limit`). At most `u32::MAX`.
     pub request_bytes_max: usize,
@@ -103,14 +104,15 @@ enum Stage {
 #[derive(Debug)]
 pub struct Parser {
     stage: Stage,
-    /// Offset of the next line or argument.
+    /// The offset in the read buffer of the next line or argument.
     offset: usize,
     /// The number of arguments still to come.
     remaining: usize,
     /// The byte ranges of the arguments parsed so far: within `inline` for an inline command, and otherwise
     /// within the read buffer.
     spans: Vec<Span>,
-    /// Unquoted arguments of an inline command; empty for an array.
+    /// The arguments of an inline command, with their quotes removed and their escapes decoded. Empty if the
+    /// request is a RESP array.
     inline: Vec<u8>,
     is_inline: bool,
 }
@@ -181,6 +183,7 @@ impl Parser {
         };
         self.reset();
         let count = match usize::try_from(count) {
+            // As in Redis, a count of zero or a negative count is an empty request.
             Ok(0) | Err(_) => return Ok(Parsed::Empty { consumed: next }),
             Ok(count) => count,
         };
@@ -320,7 +323,8 @@ impl Parser {
         Ok(if self.spans.is_empty() { Parsed::Empty { consumed } } else { Parsed::Request { consumed } })
     }
 
-    /// Clears the last request, and frees any excess capacity that it needed.
+    /// Clears the state of the previous request. If that request has grown the parser's buffers beyond the
+    /// sizes that are kept between requests, shrinks them.
     #[inline]
     fn reset(&mut self) {
         self.stage = Stage::Start;
@@ -340,7 +344,7 @@ impl Parser {
 
 /// The result of parsing a line that consists of a type byte and a number.
 enum Line {
-    /// The number, and where the next line begins.
+    /// The number, and the offset at which the next line begins.
     Number {
         value: i64,
         next: usize,

@@ -1,4 +1,5 @@
-//! Replies as owned values, used by commands off the hot path and by tests.
+//! Replies as owned values. They are used by tests, and by commands that are not performance-critical.
+//! Commands on the hot path write directly to a [`Writer`] instead.
 
 use std::borrow::Cow;
 
@@ -32,7 +33,7 @@ pub enum Reply {
     Double(f64),
     /// A boolean.
     Boolean(bool),
-    /// An integer of any size: an optional sign and digits.
+    /// An integer of any size, as decimal digits with an optional sign.
     BigNumber(String),
     /// A verbatim string, with its format.
     Verbatim {
@@ -40,7 +41,8 @@ pub enum Reply {
         format: [u8; 3],
         text: Vec<u8>,
     },
-    /// An out-of-band message.
+    /// A message that is not the reply to a command, such as a pub/sub message: an array in RESP2, and a push
+    /// in RESP3.
     Push(Vec<Reply>),
     /// Several consecutive replies, as sent by commands such as `SUBSCRIBE`, which reply once per channel.
     Multiple(Vec<Reply>),
@@ -198,7 +200,7 @@ mod tests {
     use crate::writer::{Resp, Writer};
 
     #[test]
-    fn a_nested_reply_is_written_in_order_in_both_versions() {
+    fn a_nested_reply_is_written_in_order_in_resp2_and_resp3() {
         let reply = Reply::map([
             ("flags", Reply::Set(vec![Reply::simple("write")])),
             ("items", Reply::Array(vec![Reply::count(2), Reply::Null, Reply::Boolean(true)])),

@@ -133,7 +133,8 @@ impl DoubleEndedIterator for ArgsIter<'_> {
 impl ExactSizeIterator for ArgsIter<'_> {}
 impl FusedIterator for ArgsIter<'_> {}
 
-/// Owned arguments, for commands that outlive the read buffer.
+/// An owned copy of a request's arguments, for a command that still needs them after the read buffer has been
+/// reused.
 ///
 /// ```
 /// let owned: gyre_protocol::OwnedArgs = ["SET", "key", "value"].into_iter().collect();
@@ -146,7 +147,7 @@ pub struct OwnedArgs {
 }
 
 impl OwnedArgs {
-    /// Like collecting `items`, but allocates the exact capacity up front.
+    /// Copies `items`. Unlike `collect`, this allocates the exact capacity up front.
     pub fn from_slices<'a>(items: impl ExactSizeIterator<Item = &'a [u8]> + Clone) -> Self {
         let bytes = Vec::with_capacity(items.clone().map(<[u8]>::len).sum());
         Self { bytes, spans: Vec::with_capacity(items.len()) }.extended_with(items)

@@ -50,8 +50,8 @@ impl<'o> Writer<'o> {
         self.out.len()
     }
 
-    /// Discards everything written since [`Writer::written`] returned `length`, to replace a partial reply
-    /// with an error.
+    /// Shortens the output to `length`, which is an earlier result of [`Writer::written`]. Use it to discard
+    /// a partial reply, so that an error can be written instead.
     #[inline]
     pub fn truncate(&mut self, length: usize) {
         self.out.truncate(length);
@@ -156,7 +156,7 @@ impl<'o> Writer<'o> {
         self.header_for_resp_version(b'*', b'~', items);
     }
 
-    /// The start of an out-of-band message: `items` replies follow.
+    /// The start of a push (a message that is not the reply to a command): `items` replies follow.
     #[inline]
     pub fn push(&mut self, items: usize) {
         self.header_for_resp_version(b'*', b'>', items);
@@ -182,7 +182,7 @@ impl<'o> Writer<'o> {
         });
     }
 
-    /// An integer of any size; `digits` holds an optional sign and digits.
+    /// An integer of any size; `digits` is its decimal text, with an optional sign.
     pub fn big_number(&mut self, digits: &str) {
         match self.resp {
             Resp::Two => self.bulk(digits.as_bytes()),
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn line_breaks_in_an_error_are_replaced() {
+    fn line_breaks_in_an_error_are_replaced_with_spaces() {
         assert_same_in_both_versions(
             |w| w.error("ERR unknown 'a\r\nb\n+OK'\r\n"),
             "-ERR unknown 'a  b +OK'\r\n",

@@ -1,4 +1,5 @@
-//! Tests that the hot path does not allocate, and that malicious length headers cause no allocation.
+//! Tests that parsing ordinary requests and writing replies allocate no memory, and that a client cannot
+//! cause an allocation merely by announcing a huge argument or a huge number of arguments.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -55,7 +56,8 @@ fn pipelined_requests_are_parsed_without_allocation() {
     let stream =
         format!("{set}*2\r\n$3\r\nget\r\n$1\r\nk\r\nPING\r\nSET k 'v v'\r\n").repeat(64).into_bytes();
     let mut parser = Parser::new();
-    assert_eq!(parse_all(&mut parser, &stream), 256, "warm-up pass, to allocate the parser's buffers");
+    // The first pass is not measured, because it allocates the parser's own buffers.
+    assert_eq!(parse_all(&mut parser, &stream), 256);
     let bytes = allocated(|| assert_eq!(parse_all(&mut parser, &stream), 256));
     assert_eq!(bytes, 0);
 }
@@ -77,7 +79,7 @@ fn replies_are_written_into_the_output_without_further_allocation() {
 }
 
 #[test]
-fn announced_sizes_take_no_memory_before_the_bytes_arrive() {
+fn no_memory_is_allocated_for_announced_arguments_before_they_arrive() {
     for header in [
         &b"*1048576\r\n"[..],
         b"*1000000000\r\n",

@@ -4,17 +4,19 @@
 //! These cases are not compared, because of defects in the oracle (a test confirms each defect, to keep this
 //! list accurate):
 //! - For integers just below a power of ten from 10^15 upward, the oracle reserves one byte too many. That
-//!   leaves an extra NUL in the stream unless the caller truncates it, as these tests do.
+//!   leaves an extra NUL byte in the output buffer unless the caller truncates the buffer, as these tests do.
 //! - The oracle rejects inline commands.
 //! - The oracle has no size limits: after `*1000000000`, it waits for a billion arguments.
 //!
-//! These cases are not compared exactly, because the two implementations need not agree on them:
-//! - The oracle overflows its stack on deeply nested arrays (in our measurements, 5–32 kB of repeated
-//!   `*1\r\n` were enough). Gyre's requests never nest.
+//! Deeply nested arrays are not compared either. The oracle overflows its stack on them (in our measurements,
+//! 5–32 kB of repeated `*1\r\n` were enough), and Gyre does not accept nested arrays in requests.
+//!
+//! These cases are not compared byte for byte, because more than one encoding is valid:
 //! - Doubles are formatted differently (the oracle writes `1e+19` as `10000000000000000000`), so they are
 //!   compared as numbers.
-//! - The oracle's maps and sets are unordered, so the tests generate maps and sets of only one entry. They
-//!   check that the oracle decodes them correctly, but not that it encodes them to the same bytes.
+//! - The oracle's maps and sets are unordered, so the tests generate maps and sets of only one entry. The
+//!   tests check that the oracle correctly decodes Gyre's encoding of these values, but not that the oracle
+//!   encodes them to the same bytes.
 
 use gyre_protocol::{Limits, Parsed, Parser, Reply, Resp, Writer};
 use proptest::prelude::{Just, Strategy, any, prop, prop_oneof, proptest};
@@ -25,14 +27,14 @@ use redis_protocol::resp3::types::{OwnedFrame as Frame3, Resp3Frame, VerbatimStr
 
 fn encode_resp2_with_oracle(frame: &Frame2) -> Vec<u8> {
     let mut bytes = vec![0; frame.encode_len(false)];
-    let length = resp2::encode::encode(&mut bytes, frame, false).expect("the oracle encodes");
+    let length = resp2::encode::encode(&mut bytes, frame, false).expect("encoding must succeed");
     bytes.truncate(length);
     bytes
 }
 
 fn encode_resp3_with_oracle(frame: &Frame3) -> Vec<u8> {
     let mut bytes = vec![0; frame.encode_len(false)];
-    let length = resp3::encode::complete::encode(&mut bytes, frame, false).expect("the oracle encodes");
+    let length = resp3::encode::complete::encode(&mut bytes, frame, false).expect("encoding must succeed");
     bytes.truncate(length);
     bytes
 }
@@ -69,7 +71,7 @@ fn resp2_frame(reply: &Reply) -> Frame2 {
             Frame2::Array(pairs.iter().map(pair).collect())
         }
         Reply::Decimal(digits) => Frame2::BulkString(digits.clone()),
-        other => panic!("{other:?} is not generated"),
+        other => panic!("the tests never generate {other:?}"),
     }
 }
 
@@ -109,7 +111,7 @@ fn resp3_frame(reply: &Reply) -> Frame3 {
         }
         // These have no equivalent frame: `Multiple` is a sequence of replies, and `Raw` holds bytes that are
         // already encoded.
-        other @ (Reply::Multiple(_) | Reply::Raw(_)) => panic!("{other:?} is not generated"),
+        other @ (Reply::Multiple(_) | Reply::Raw(_)) => panic!("the tests never generate {other:?}"),
     }
 }
 
@@ -160,7 +162,7 @@ fn reply() -> impl Strategy<Value = Reply> {
 
 proptest! {
     #[test]
-    fn requests_are_parsed_as_the_oracle_encodes_them(arguments in prop::collection::vec(bulk(), 1..20)) {
+    fn requests_encoded_by_the_oracle_parse_correctly(arguments in prop::collection::vec(bulk(), 1..20)) {
         let bytes = encode_resp2_with_oracle(&Frame2::Array(arguments.iter().cloned().map(Frame2::BulkString).collect()));
         let mut parser = Parser::new();
         assert_eq!(parser.parse(&bytes, &Limits::DEFAULT), Ok(Parsed::Request { consumed: bytes.len() }));
@@ -207,7 +209,7 @@ proptest! {
         if !value.is_nan() {
             let ours = encode_with_gyre(&Reply::Double(value), Resp::Three);
             let Some((Frame3::Double { data, .. }, _)) = resp3::decode::complete::decode(&ours).expect("valid") else {
-                panic!("{} is a double", ours.escape_ascii());
+                panic!("{} should decode as a double", ours.escape_ascii());
             };
             assert_eq!(data.to_bits(), value.to_bits());
         }
@@ -228,7 +230,7 @@ fn the_oracle_still_rejects_inline_commands() {
 }
 
 #[test]
-fn the_oracle_still_has_no_limits() {
+fn the_oracle_still_has_no_size_limits() {
     assert_eq!(resp2::decode::decode(b"*2147483648\r\n$1\r\n"), Ok(None));
     assert!(Parser::new().parse(b"*2147483648\r\n$1\r\n", &Limits::DEFAULT).is_err());
 }

@@ -1,5 +1,5 @@
-//! Tests that the parser recovers arbitrary bytes from the quoted and escaped arguments of an inline command,
-//! without panicking or looping forever.
+//! Tests that an argument of an inline command can hold arbitrary bytes if it is quoted and escaped. The
+//! parser must return the original bytes, and must neither panic nor loop forever.
 
 use gyre_protocol::{Limits, Parsed, Parser};
 use proptest::prelude::{any, prop, proptest};

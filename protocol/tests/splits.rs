@@ -4,8 +4,8 @@
 use gyre_protocol::{Limits, Parsed, Parser, ProtocolError};
 use proptest::prelude::{Just, Strategy, any, prop, prop_oneof, proptest};
 
-/// Limits small enough for generated input to reach.
-const SMALL: Limits = Limits {
+/// Limits that are so low that the generated input sometimes exceeds them.
+const LOW_LIMITS: Limits = Limits {
     bulk_bytes_max: 64,
     arguments_max: 8,
     inline_bytes_max: 32,
@@ -13,16 +13,18 @@ const SMALL: Limits = Limits {
     unauthenticated: false,
 };
 
-/// The requests of one connection, the error that ended the connection, if any, and the bytes of an
-/// incomplete last request.
+/// The result of parsing all the input of one connection.
 #[derive(Debug, PartialEq, Eq, Default)]
 struct Session {
+    /// The complete requests, each as a list of arguments.
     requests: Vec<Vec<Vec<u8>>>,
+    /// The error that ended the connection, if any.
     error: Option<ProtocolError>,
+    /// The bytes of the last request, if it is incomplete.
     unparsed: Vec<u8>,
 }
 
-/// Feeds `pieces` to one parser as a connection does.
+/// Feeds `pieces` to one parser, as if each piece were the result of one read from a socket.
 fn session<'p>(pieces: impl IntoIterator<Item = &'p [u8]>, limits: &Limits) -> Session {
     let (mut parser, mut buffer, mut session) = (Parser::new(), Vec::new(), Session::default());
     for piece in pieces {
@@ -54,13 +56,13 @@ fn session<'p>(pieces: impl IntoIterator<Item = &'p [u8]>, limits: &Limits) -> S
 
 /// Asserts that `stream` parses identically in one piece, byte by byte, and in pieces of `size`.
 fn assert_independent_of_splits(stream: &[u8], size: usize) {
-    let whole = session([stream], &SMALL);
-    assert_eq!(session(stream.chunks(1), &SMALL), whole, "{}", stream.escape_ascii());
-    assert_eq!(session(stream.chunks(size), &SMALL), whole, "{}", stream.escape_ascii());
+    let whole = session([stream], &LOW_LIMITS);
+    assert_eq!(session(stream.chunks(1), &LOW_LIMITS), whole, "{}", stream.escape_ascii());
+    assert_eq!(session(stream.chunks(size), &LOW_LIMITS), whole, "{}", stream.escape_ascii());
 }
 
-/// Generates byte streams from valid and invalid fragments of RESP, which get further into the parser than
-/// random bytes do.
+/// Generates byte streams from valid and invalid fragments of RESP. Such streams exercise more of the
+/// parser's code than random bytes do.
 fn resp_like() -> impl Strategy<Value = Vec<u8>> {
     let fragment = prop_oneof![
         Just(b"*1\r\n".to_vec()),
@@ -79,7 +81,7 @@ fn resp_like() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(fragment, 0..12).prop_map(|fragments| fragments.concat())
 }
 
-/// Generates lists of requests that stay within the limits of [`SMALL`]. Each request is a list of arguments.
+/// Generates lists of requests that stay within [`LOW_LIMITS`]. Each request is a list of arguments.
 fn valid_requests() -> impl Strategy<Value = Vec<Vec<Vec<u8>>>> {
     let argument = prop::collection::vec(any::<u8>(), 0..16);
     prop::collection::vec(prop::collection::vec(argument, 1..6), 0..8)
@@ -104,7 +106,7 @@ proptest! {
         let stream = encode(&requests);
         for split in 0..=stream.len() {
             let (first, second) = stream.split_at(split);
-            let session = session([first, second], &SMALL);
+            let session = session([first, second], &LOW_LIMITS);
             assert_eq!((&session.requests, session.error, session.unparsed.len()), (&requests, None, 0));
         }
     }

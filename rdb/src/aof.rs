@@ -6,11 +6,12 @@ use crate::Error;
 
 const CORRUPT: Error = Error::Malformed("expected a RESP command");
 
-/// Maximum size of a count or length line.
+/// Maximum size of a `*count` or `$length` line.
 const LINE_BYTES_MAX: u64 = 64;
 /// Maximum size of an annotation: a line that starts with `#`, such as a timestamp. Annotations are skipped.
 const ANNOTATION_BYTES_MAX: u64 = 64 << 10;
-/// Maximum preallocation for an argument before its bytes have been read.
+/// At most this much memory is allocated for an argument before its bytes have been read, because the
+/// announced length may be wrong.
 const PREALLOCATION_BYTES_MAX: u64 = 64 << 10;
 
 /// An iterator over the commands of an append-only file, each as a list of arguments.
@@ -109,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_are_read_up_to_a_truncated_one() {
+    fn the_complete_commands_before_a_truncated_command_are_read() {
         let file = b"#TS:1\r\n*1\r\n$4\r\nPING\r\n#TS:2\r\n*2\r\n$3\r\nGET\r\n$2\r\n\r\n\r\n";
         let expected = vec![vec![b"PING".to_vec()], vec![b"GET".to_vec(), b"\r\n".to_vec()]];
         let (commands, error) = read(file);

@@ -1,11 +1,12 @@
 //! Encodes values as RDB. Except for streams, only the plain encodings are used, which store one element
-//! after another. Redis reads them regardless of its version, and converts small collections to its own
+//! after another. Every version of Redis can read these encodings, and converts small collections to its own
 //! compact encodings (such as listpacks) on load.
 
 use crate::{Value, stream};
 
-/// The RDB version number in the files and payloads that this crate writes. It is the version of Redis 5.
-/// Redis rejects only versions newer than its own, so Redis 5 and later accept it.
+/// The RDB version number in the files and payloads that this crate writes. It is the RDB version that Redis
+/// 5 writes. Redis rejects only RDB versions that are newer than its own, so Redis 5 and later accept this
+/// one.
 pub(crate) const VERSION: u16 = 9;
 
 /// Appends a number in RDB's length encoding, which takes 1, 2, 5 or 9 bytes.

@@ -28,7 +28,7 @@ pub enum Error {
     Io(io::Error),
 }
 
-/// Describes a value that Gyre does not support. The value was skipped.
+/// Describes a value that the decoder has skipped because Gyre does not support it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Unsupported(pub(crate) String);

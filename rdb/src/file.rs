@@ -1,5 +1,6 @@
-//! RDB files: a magic string with the version, a sequence of items that each start with a type byte or
-//! opcode, and a checksum.
+//! Reads and writes RDB files. A file consists of a magic string that includes the RDB version, a sequence of
+//! items, and a checksum. An item that holds a key starts with the type code of the key's value, and every
+//! other item starts with an opcode.
 
 use std::io::{self, Read, Write};
 
@@ -13,7 +14,7 @@ use crate::{Error, Unsupported, Value, payload};
 /// The first RDB version whose files end with a checksum.
 const CHECKSUM_VERSION_MIN: u32 = 5;
 
-// The opcodes, which introduce the items that are not keys.
+// The opcodes. Each is the first byte of one kind of item that is not a key.
 const SLOT_INFO: u8 = 244;
 const FUNCTION: u8 = 245;
 const MODULE_AUX: u8 = 247;
@@ -41,7 +42,7 @@ pub struct DumpEntry {
     pub key: Vec<u8>,
     /// The value, or a description of it if Gyre does not support it.
     pub value: Result<Value, Unsupported>,
-    /// A Unix time in milliseconds.
+    /// The time at which the key expires, as a Unix time in milliseconds.
     pub expiry_ms: Option<u64>,
 }
 

@@ -1,10 +1,12 @@
 //! A decompressor for LZF, with which Redis compresses strings. This crate never compresses.
 //!
-//! The input is a sequence of items that each start with a control byte. A control byte below 32 is followed
-//! by literal bytes, and its value is their number minus one. Any other control byte starts a back-reference,
-//! which repeats earlier output. The control byte's upper three bits are then the length of the repetition
-//! minus two. If those bits equal 7, the next byte is added to the length. The control byte's lower five bits
-//! and one more byte are the distance from the end of the output, minus one.
+//! The input is a sequence of items that each start with a control byte:
+//!
+//! - A control byte below 32 is followed by `control + 1` literal bytes, which are copied to the output.
+//! - Any other control byte starts a back-reference, which repeats earlier output. The number of bytes to
+//!   repeat is two more than the value of the control byte's upper three bits. If those bits equal 7, the
+//!   next input byte is added to that number. The control byte's lower five bits and one more input byte then
+//!   form a 13-bit offset. The bytes to repeat start `offset + 1` bytes before the end of the output.
 
 use crate::Error;
 

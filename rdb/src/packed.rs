@@ -104,10 +104,10 @@ impl<'a> Iterator for PackedReader<'a> {
             Encoding::Zipmap => {
                 let length = self.rest.zipmap_length()?;
                 // A zipmap value is followed by unused bytes, whose number is stored before the value.
-                let free = if self.is_value { self.rest.little_endian(1)? } else { 0 };
+                let unused_bytes = if self.is_value { self.rest.little_endian(1)? } else { 0 };
                 self.is_value = !self.is_value;
                 let element = self.rest.take(length)?;
-                self.rest.take(free)?;
+                self.rest.take(unused_bytes)?;
                 Ok(PackedElement::Bytes(element))
             }
         })
@@ -151,7 +151,8 @@ impl<'a> Bytes<'a> {
         self.take(length).map(PackedElement::Bytes)
     }
 
-    /// Reads a listpack entry: the element, followed by its length for backward traversal.
+    /// Reads a listpack entry: the element, followed by the element's encoded length, which Redis uses to
+    /// traverse the listpack backward.
     fn listpack(&mut self) -> Result<PackedElement<'a>, Error> {
         let before = self.0.len();
         let first = self.byte()?;
@@ -247,12 +248,15 @@ impl ListpackBuilder {
         }
     }
 
+    /// Appends an entry. `head` holds the bytes that select the entry's encoding, and `content` holds the
+    /// data that follows them.
     fn put(&mut self, head: &[u8], content: &[u8]) {
         self.elements.extend_from_slice(head);
         self.elements.extend_from_slice(content);
         let length = head.len() + content.len();
-        // Append the entry's length, for backward traversal. It has seven bits per byte, most significant
-        // first. The high bit is set in all bytes but the first.
+        // Append the entry's length, which Redis uses to traverse the listpack backward. Each byte holds
+        // seven bits of the length, starting with the most significant bits. The high bit is set in all bytes
+        // but the first.
         for byte_index in (0..back_length_bytes(length)).rev() {
             let is_first = byte_index + 1 == back_length_bytes(length);
             let bits = u8::try_from(length >> (7 * byte_index) & 0x7f).unwrap_or_default();

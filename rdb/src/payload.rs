@@ -1,4 +1,5 @@
-//! `DUMP` payloads: a type byte, a value, a two-byte RDB version, and an eight-byte checksum of all of these.
+//! `DUMP` payloads. A payload consists of a type byte, a value, a two-byte RDB version, and an eight-byte
+//! checksum of all the preceding bytes.
 
 use crate::encode::{self, VERSION};
 use crate::source::{CHECKSUM, Source};
@@ -30,8 +31,8 @@ pub fn restore(payload: &[u8], bytes_max: u64) -> Result<Value, Error> {
     if content.is_empty() { Ok(value) } else { Err(Error::Malformed("trailing bytes after the value")) }
 }
 
-/// Verifies a payload's checksum, and splits the payload. Returns one slice with the type byte and the value,
-/// and the RDB version.
+/// Verifies a payload's checksum, and splits the payload. Returns the payload's content (the type byte
+/// followed by the value) and its RDB version.
 pub(crate) fn split(payload: &[u8]) -> Result<(&[u8], u16), Error> {
     let (checksummed, checksum) = payload.split_last_chunk().ok_or(Error::Checksum)?;
     let (content, version) = checksummed.split_last_chunk().ok_or(Error::Checksum)?;

@@ -9,13 +9,15 @@ use crate::{Error, lzf};
 
 pub(crate) static CHECKSUM: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 
-/// Maximum preallocation for a string before its bytes have been read.
+/// At most this much memory is allocated for a string before its bytes have been read, because the announced
+/// length may be wrong.
 const PREALLOCATION_BYTES_MAX: u64 = 64 << 10;
-/// The memory that each string or collection element counts against a value's memory limit, in addition to
-/// its own bytes.
+/// The estimated memory overhead of one string or collection element. It counts against the value's memory
+/// limit, in addition to the bytes of the string or element.
 const ELEMENT_OVERHEAD_BYTES: u64 = 32;
 
-/// A length, or the code of a special string encoding.
+/// A length, or the code of a special string encoding (an integer or an LZF-compressed string), which RDB
+/// stores in place of the string's length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Length {
     Plain(u64),
@@ -58,8 +60,8 @@ impl<R: Read> Source<R> {
         self.remaining_bytes = self.value_bytes_max;
     }
 
-    /// Counts an element against the current value's memory limit: its size, `bytes`, plus
-    /// [`ELEMENT_OVERHEAD_BYTES`].
+    /// Counts an element of size `bytes`, plus [`ELEMENT_OVERHEAD_BYTES`], against the current value's memory
+    /// limit.
     pub(crate) fn charge(&mut self, bytes: u64) -> Result<(), Error> {
         let left =
             self.remaining_bytes.checked_sub(bytes).and_then(|left| left.checked_sub(ELEMENT_OVERHEAD_BYTES));
@@ -67,7 +69,8 @@ impl<R: Read> Source<R> {
         Ok(())
     }
 
-    /// Copies an element of a packed collection, counting it against the memory limit.
+    /// Copies an element of a collection in a compact encoding, such as a listpack, and counts the element
+    /// against the memory limit.
     pub(crate) fn copy_element(&mut self, element: PackedElement<'_>) -> Result<Vec<u8>, Error> {
         let bytes = element.into_bytes();
         self.charge(bytes.len() as u64)?;

@@ -5,7 +5,8 @@
 //! 1. A header, which Redis calls the *master entry*: the number of entries, the number of deleted entries,
 //!    the number of fields of the first entry, the names of those fields, and 0.
 //! 2. For each entry: its flags, the time and sequence number of its ID as differences from the master ID,
-//!    its content, and the number of listpack elements in the entry, for backward traversal.
+//!    its content, and the number of listpack elements in the entry (which Redis uses to traverse the
+//!    listpack backward).
 //!
 //! If an entry has the flag `SAME_FIELDS`, its field names are those in the master entry, and its content is
 //! only the values. Otherwise the content is a field count and the field-value pairs. The flag `DELETED`
@@ -28,11 +29,12 @@ const NODE_BYTES_MAX: usize = 4096;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Version {
     One,
-    /// Adds the total number of entries ever added, and each group's read count.
+    /// Adds the total number of entries ever added, and the number of entries that each consumer group has
+    /// read.
     Two,
     /// Adds the time of each consumer's last successful read (its *active time*).
     Three,
-    /// Adds the idempotency IDs with which Redis recognizes an entry that a producer adds twice.
+    /// Adds the idempotency IDs with which Redis detects that a producer has sent the same entry twice.
     Four,
     /// Adds the pending entries that consumers have released (given back without acknowledging them).
     Five,
@@ -141,8 +143,9 @@ pub(crate) fn read<R: Read>(source: &mut Source<R>, version: Version) -> Result<
 
 impl StreamValue {
     /// The number of entries up to and including `id`. Version one of the encoding does not store how many
-    /// entries a group has read, so this infers that number from the group's last ID. Like Redis 7.0, it does
-    /// so only for an empty stream or at either end of a stream, and otherwise returns `None`.
+    /// entries a group has read, so this method infers that number from the group's last ID. As in Redis 7.0,
+    /// the number is inferred only if the stream is empty, if `id` is the stream's last ID, or if `id` is at
+    /// or before the first entry. In all other cases the result is `None`.
     fn entry_count_up_to(&self, id: u128) -> Option<u64> {
         match self.entries.first() {
             None => Some(0),
@@ -231,8 +234,8 @@ fn read_group<R: Read>(source: &mut Source<R>, version: Version) -> Result<Consu
     }
     if version >= Version::Five {
         // Pending entries that a consumer has released have no owner in Redis 8.8. Gyre requires an owner, so
-        // they are assigned to the first consumer. Their stored delivery time makes them appear idle for long
-        // enough that other consumers can claim them.
+        // they are assigned to the first consumer. Other consumers can still claim these entries, because the
+        // delivery time that Redis stores for them makes them appear to have been idle for a long time.
         for _ in 0..source.length()? {
             let id = u128::from_be_bytes(source.array()?);
             let found = pending.binary_search_by_key(&id, |pending| pending.id).ok();
@@ -262,7 +265,7 @@ fn put_id(out: &mut Vec<u8>, id: u128) {
     encode::put_length(out, sequence);
 }
 
-/// Appends `stream` in version two of the encoding, that of Redis 7.0.
+/// Appends `stream` in version two of the encoding, which is the version that Redis 7.0 writes.
 pub(crate) fn write(out: &mut Vec<u8>, stream: &StreamValue) {
     let nodes = split_into_nodes(&stream.entries);
     encode::put_length(out, nodes.len() as u64);
@@ -298,6 +301,7 @@ fn split_into_nodes(entries: &[StreamEntry]) -> Vec<&[StreamEntry]> {
     nodes
 }
 
+/// Encodes `entries` as the listpack of one stream node. `master` is the first of them.
 fn listpack(master: &StreamEntry, entries: &[StreamEntry]) -> Vec<u8> {
     let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
     let field_count = |entry: &StreamEntry| entry.fields_and_values.len() / 2;

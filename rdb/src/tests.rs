@@ -30,7 +30,8 @@ fn pairs<A: ToString, B>(pairs: impl IntoIterator<Item = (A, B)>) -> Vec<(Vec<u8
     pairs.into_iter().map(|(one, other)| (one.to_string().into_bytes(), other)).collect()
 }
 
-/// The keys that `make.py` writes, except for the stream. Sets, hashes and sorted sets are sorted.
+/// The keys that `make.py` writes, except for the stream. The elements of sets, hashes and sorted sets are in
+/// the order that [`sort`] produces.
 fn expected() -> Vec<(&'static str, Value)> {
     let text = |text: &str| Value::String(text.into());
     let repeated: Vec<u8> = b"abc".repeat(1_000).into_iter().chain(0..=255).collect();
@@ -67,6 +68,8 @@ fn expected() -> Vec<(&'static str, Value)> {
     expected
 }
 
+/// Sorts the elements of a set, hash or sorted set by name, so that values can be compared regardless of the
+/// order in which the server wrote the elements.
 fn sort(value: &mut Value) {
     match value {
         Value::Set(members) => members.sort(),
@@ -93,7 +96,7 @@ fn every_type_is_read_as_it_was_written() {
 }
 
 #[test]
-fn streams_are_read_with_their_groups() {
+fn streams_are_read_with_their_consumer_groups() {
     for (name, file) in FILES {
         let Some(Ok(Value::Stream(stream))) = entries(file).remove(&b"stream"[..]).map(|entry| entry.value)
         else {
@@ -105,13 +108,15 @@ fn streams_are_read_with_their_groups() {
         assert!(stream.entries.iter().map(|entry| entry.id).eq(ids), "{name}");
         for (entry, number) in stream.entries.iter().zip(remaining) {
             let number = number.to_string();
-            let is_third = number.parse::<u8>().unwrap() % 3 == 0;
-            let expected = if is_third { vec!["other", &number, "more", "x"] } else { vec!["same", &number] };
+            let has_two_fields = number.parse::<u8>().unwrap() % 3 == 0;
+            let expected =
+                if has_two_fields { vec!["other", &number, "more", "x"] } else { vec!["same", &number] };
             assert_eq!(entry.fields_and_values, byte_strings(expected), "{name}");
         }
-        let is_old = *name == "redis-6.2";
+        // Redis 6.2 stores neither the greatest deleted ID nor the number of entries ever added.
+        let is_redis_6 = *name == "redis-6.2";
         assert_eq!(stream.last_id, id(1_124, 249), "{name}");
-        let (deleted, added) = if is_old { (0, 249) } else { (id(1_001, 2), 250) };
+        let (deleted, added) = if is_redis_6 { (0, 249) } else { (id(1_001, 2), 250) };
         assert_eq!((stream.max_deleted_id, stream.entries_added), (deleted, added), "{name}");
         let [group] = &stream.groups[..] else { panic!("{name}: {:?}", stream.groups) };
         assert_eq!((&group.name[..], group.last_id), (&b"group"[..], id(1_002, 5)), "{name}");
@@ -173,7 +178,7 @@ fn without_active_times(mut item: FileItem) -> FileItem {
 }
 
 #[test]
-fn bytes_after_the_end_of_a_file_stay_unread() {
+fn bytes_after_the_checksum_of_an_rdb_file_are_left_unread() {
     let input = [FILES[0].1, b"more"].concat();
     let mut file = RdbReader::open(&input[..], VALUE_BYTES_MAX).unwrap();
     assert!(file.by_ref().all(|item| item.is_ok()));
@@ -255,7 +260,7 @@ fn with_footer(content: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn payloads_are_checked() {
+fn a_valid_payload_is_restored_and_truncated_or_malformed_payloads_are_rejected() {
     // Redis 5's `DUMP` payload for the string "10".
     let payload = b"\x00\xc0\n\t\x00\xbem\x06\x89Z(\x00\n";
     assert_eq!(restore(payload, VALUE_BYTES_MAX).unwrap(), Value::String(b"10".to_vec()));
@@ -352,6 +357,7 @@ proptest! {
         for item in RdbReader::open(FILES[file].1, VALUE_BYTES_MAX).unwrap() {
             let FileItem::Entry(DumpEntry { value: Ok(value), .. }) = item.unwrap() else { continue };
             let mut content = dump(&value);
+            // Remove the RDB version and the checksum.
             content.truncate(content.len() - 10);
             for (position, byte) in &changes {
                 let position = position.index(content.len());

@@ -10,7 +10,7 @@ use crate::{Error, Unsupported, Value};
 const CORRUPT: Error = Error::Malformed("invalid quicklist node");
 
 /// The server that wrote the input. The same type code can mean different types in Redis and Valkey, because
-/// each has added types since the fork.
+/// both have added types since Valkey was forked from Redis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Dialect {
     Redis,
@@ -88,7 +88,8 @@ fn elements<R: Read>(source: &mut Source<R>, encoding: Encoding) -> Result<Vec<V
     PackedReader::new(encoding, &packed)?.map(|element| source.copy_element(element?)).collect()
 }
 
-/// Reads a quicklist node: a single plain element, or a listpack.
+/// Reads one node of a quicklist, which is Redis's encoding of a list as a sequence of nodes. A node holds
+/// either a single element as a plain string, or a listpack of elements.
 fn quicklist_node<R: Read>(source: &mut Source<R>) -> Result<Vec<Vec<u8>>, Error> {
     match source.length()? {
         1 => Ok(vec![source.string()?]),
@@ -102,7 +103,8 @@ fn flatten(nodes: Vec<Vec<Vec<u8>>>) -> Vec<Vec<u8>> {
     nodes.into_iter().flatten().collect()
 }
 
-/// Reads a packed collection as pairs, converting the second element of each pair with `convert`.
+/// Reads a collection in the compact encoding `encoding` as a list of pairs, converting the second element of
+/// each pair with `convert`.
 fn pairs<R: Read, T>(
     source: &mut Source<R>,
     encoding: Encoding,
@@ -124,7 +126,7 @@ fn sorted_set<R: Read>(source: &mut Source<R>, encoding: Encoding) -> Result<Val
     pairs(source, encoding, |_, packed| packed.score()).map(Value::SortedSet)
 }
 
-/// A field, its value, and whether it expires.
+/// A hash field, its value, and whether the field has an expiry time.
 type ExpiringField = (Vec<u8>, Vec<u8>, bool);
 
 /// Reads a Redis 7.4 hash, which may have per-field expiry.
@@ -145,6 +147,7 @@ fn expiring_fields<R: Read>(source: &mut Source<R>, code: u8) -> Result<Vec<Expi
     Ok(fields)
 }
 
+/// Converts `fields` to a hash, or returns [`Unsupported`] if any field has an expiry time.
 fn reject_field_expiry(fields: Vec<ExpiringField>) -> Result<Value, Unsupported> {
     if fields.iter().any(|(.., expires)| *expires) {
         return Err(Unsupported("a hash with per-field expiry".into()));
@@ -152,7 +155,7 @@ fn reject_field_expiry(fields: Vec<ExpiringField>) -> Result<Value, Unsupported>
     Ok(Value::Hash(fields.into_iter().map(|(field, value, _)| (field, value)).collect()))
 }
 
-/// Skips the data of a module, and returns the module's name.
+/// Skips data that a Redis module has written, and returns the module's name.
 pub(crate) fn skip_module<R: Read>(source: &mut Source<R>) -> Result<String, Error> {
     const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     // The module ID is nine 6-bit characters and a 10-bit version.

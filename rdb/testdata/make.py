@@ -18,7 +18,8 @@ LIBRARY = "#!lua name=library\nredis.register_function('answer', function() retu
 
 def fill(client):
     """Writes the test keys."""
-    # Lower the limit of the compact encodings, so that "hash:long" and "zset:long" use the plain ones.
+    # Lower the maximum number of entries in a compact encoding (ziplist or listpack), so that "hash:long" and
+    # "zset:long" exceed it and are saved one element after another.
     for kind in ("hash", "zset"):
         client.config_set(f"{kind}-max-ziplist-entries", 8)
     client.set("string", "text")

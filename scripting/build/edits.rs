@@ -1,8 +1,8 @@
 //! Gyre's changes to Lua 5.1.5. The macros that they use are defined in `native/gyre.h`.
 //!
-//! Most of the edits enforce time limits. `gyre_charge` counts units of work, of a few nanoseconds each, and
-//! pauses the script when its time slice is used up. `gyre_check` does the same, and also raises an error if
-//! the script was *stopped*, that is, if it was killed or has run out of memory.
+//! Most of the edits enforce time limits. `gyre_charge` counts units of work (one unit takes a few
+//! nanoseconds), and pauses the script when its time slice is used up. `gyre_check` does the same, and also
+//! raises an error if the script was *stopped*, that is, if it was killed or has run out of memory.
 
 /// Replaces text in one source file. The build fails unless `find` occurs exactly `matches` times.
 pub(crate) struct Edit {
@@ -38,10 +38,11 @@ pub(crate) const EDITS: &[Edit] = &[
         "setsvalue2s(L, L->top, luaS_new(L, name)); incr_top(L);
          luaX_setinput(L, &lexstate, z, rawtsvalue(L->top - 1));"),
     edit("lparser.c", "return funcstate.f;", "L->top--; $0"),
-    // A stack index of -10000 or less refers to the registry or an upvalue, not to the stack. mlua reads
-    // arguments and results by negative index, so it would reach those indexes in a call with that many
-    // values. C functions may therefore take and return at most `GYRE_VALUES_MAX` values. The stack limit is
-    // 500 slots higher, which leaves room for mlua's own temporary values.
+    // A stack index of -10000 or less refers to the registry or an upvalue, not to the stack. mlua, the Rust
+    // binding for Lua, reads arguments and results by negative index, so in a call with 10,000 or more values
+    // it would read the registry or an upvalue by mistake. C functions may therefore take and return at most
+    // `GYRE_VALUES_MAX` values. The stack limit is 500 slots higher, which leaves room for mlua's own
+    // temporary values.
     edit("luaconf.h", "#define LUAI_MAXCSTACK\t8000", "#define LUAI_MAXCSTACK (GYRE_VALUES_MAX + 500)"),
     edit("ldo.c", "n = (*curr_func(L)->c.f)(L);",
         r#"if (L->top - L->base > GYRE_VALUES_MAX) luaG_runerror(L, "stack overflow (too many arguments)");
@@ -52,8 +53,9 @@ pub(crate) const EDITS: &[Edit] = &[
     edit("lbaselib.c", "lua_pushboolean(L, (status == 0));", r#"luaL_checkstack(L, 1, "too many results"); $0"#).times(2),
     // Never load bytecode: Lua does not verify it reliably, so crafted bytecode can escape the sandbox.
     edit("ldo.c", "((c == LUA_SIGNATURE[0]) ? luaU_undump : luaY_parser)", "luaY_parser"),
-    // `lua_resume` creates these strings outside of a protected call, where a failed allocation ends the
-    // process. Creating them at startup, and never collecting them, avoids that allocation.
+    // `lua_resume` creates the three error messages below outside of a protected call. If that allocation
+    // failed, Lua would end the process. Creating the messages at startup, and never collecting them, avoids
+    // the allocation.
     edit("lstate.c", "luaS_fix(luaS_newliteral(L, MEMERRMSG));",
         r#"$0 luaS_fix(luaS_newliteral(L, "error in error handling"));
            luaS_fix(luaS_newliteral(L, "C stack overflow"));
@@ -74,8 +76,8 @@ pub(crate) const EDITS: &[Edit] = &[
     edit("ldo.c", "if (n < 0)  /* yielding? */",
         "if (n == 2 && gyre_is_raise_marker(L->top - 1)) { L->top--; luaG_errormsg(L); }
          gyre_charge(n > 0 ? n : 0);\n$0"),
-    // mlua copies the names of the functions on the stack into its errors. Those copies are outside of the
-    // Lua heap, where the memory limit does not apply, so a very long name is replaced with "?".
+    // mlua copies the names of the functions on the stack into its errors. The memory limit does not apply to
+    // those copies, because they are outside of the Lua heap. So a very long name is replaced with "?".
     edit("ldebug.c", "ar->namewhat = (ci) ? getfuncname(L, ci, &ar->name) : NULL;",
         r#"$0 if (ar->namewhat && strnlen(ar->name, GYRE_NAME_BYTES_MAX + 1) > GYRE_NAME_BYTES_MAX) ar->name = "?";"#),
 
@@ -99,20 +101,24 @@ pub(crate) const EDITS: &[Edit] = &[
         "$0 if (gyre_unlikely(--gyre_counters.instructions < 0)) { L->savedpc = pc; gyre_tick(L); }"),
     edit("lvm.c", "if (ttisstring(obj) && luaO_str2d(", "if (ttisstring(obj)) gyre_charge(10 + tsvalue(obj)->len);\n$0"),
     edit("lvm.c", "lua_number2str(s, n);", "gyre_charge(50); $0"),
-    // Lua compares strings with one `strcoll` call for each NUL byte, which is slow if there are many.
-    // `gyre_compare` uses a single `memcmp`, which gives the same order as `strcoll` in the C locale.
+    // To compare two strings, Lua splits them at their NUL bytes and calls `strcoll` for each piece, which is
+    // slow for strings with many NUL bytes. `gyre_compare` uses a single `memcmp`, which gives the same order
+    // as `strcoll` in the C locale.
     edit("lvm.c", "size_t lr = rs->tsv.len;", "$0 return gyre_compare(l, ll, r, lr);"),
     edit("lvm.c", "if (b != 0) L->top = ra+b-1;", "$0 else gyre_charge(L->top - ra);"),
     edit("lvm.c", "Protect(luaD_checkstack(L, n));", "gyre_charge(n); $0"),
-    // Check before each call of a C function, unless it is a finalizer (Lua clears `allowhook` while a
-    // finalizer runs). Finalizers free Rust memory, so they must run even in a stopped script.
+    // Check whether the script was stopped before each call to a C function, unless the function is a
+    // finalizer (Lua clears `allowhook` while a finalizer runs). Finalizers free Rust memory, so they must
+    // run even in a stopped script.
     edit("ldo.c", "n = (*curr_func(L)->c.f)(L);", "if (L->allowhook) gyre_check(L, 20 + (L->top - L->base)); $0"),
     edit("lfunc.c", "pp = &p->next;", "gyre_charge(1); $0"),
     edit("ldebug.c", "for (pc = 0; pc < lastpc; pc++) {", "$0 gyre_charge(2);"),
     edit("ldebug.c", "ci > L->base_ci; ci--) {", "$0 gyre_charge(1);"),
 
-    // ---- Time limits: strings and tables, whose hash chains a script can make arbitrarily long
+    // ---- Time limits: strings and tables. A script can make hash lookups slow by causing many collisions.
 
+    // Hash all bytes of a string. Unpatched Lua hashes only some bytes of a long string, so long strings
+    // collide easily.
     edit("lstring.c", "size_t step = (l>>5)+1;", "size_t step = 1;"),
     edit("lstring.c", "for (l1=l; l1>=step; l1-=step)", "for (l1=gyre_hash_tail(str, l, &h); l1>=step; l1-=step)"),
     edit("lstring.c", "if (ts->tsv.len == l && (",
@@ -125,8 +131,9 @@ pub(crate) const EDITS: &[Edit] = &[
     edit("ltable.c", "while (!ttisnil(luaH_getnum(t, i))) i++;", "while (!ttisnil(luaH_getnum(t, i))) { gyre_charge(2); i++; }"),
     edit("ltable.c", "Node *nold = t->node;", "$0 gyre_charge(oldasize / 2);"),
     // Rehashing a table with colliding keys takes quadratic time, so the rehash is abandoned if the script
-    // was stopped. The table then loses entries, which is harmless, because only the script's own tables are
-    // this large.
+    // was stopped. The table then loses entries. That is harmless, because this applies only to tables with
+    // more than 2^`GYRE_HOST_TABLE_BITS_MAX` hash slots, and such a table always belongs to the stopped
+    // script.
     edit("ltable.c", "Node *old = nold+i;",
         "$0 gyre_charge(10);
          if (oldhsize > GYRE_HOST_TABLE_BITS_MAX && gyre_must_stop()) {
@@ -151,11 +158,11 @@ pub(crate) const EDITS: &[Edit] = &[
     edit("lcode.c", "int offset = GETARG_sBx(fs->f->code[pc]);", "gyre_charge(1); $0"),
     edit("lparser.c", "for (i=fs->nactvar-1; i >= 0; i--) {", "gyre_charge(1 + fs->nactvar); $0"),
 
-    // ---- Time limits: the libraries. Pattern matching and `string.rep` are replaced in Rust.
+    // ---- Time limits: the libraries. Pattern matching and `string.rep` are reimplemented in Rust.
 
     edit("lauxlib.c", "LUALIB_API char *luaL_prepbuffer (luaL_Buffer *B) {", "$0 gyre_check(B->L, LUAL_BUFFERSIZE);"),
-    // Check before each conversion of an argument to a number, because a call can have thousands of
-    // arguments, and each can be a long string of digits that is slow to parse.
+    // Check whether the script was stopped before each conversion of an argument to a number, because a call
+    // can have thousands of arguments, and each can be a long string of digits that is slow to parse.
     edit("lauxlib.c", "lua_Number d = lua_tonumber(L, narg);", "gyre_check(L, 1); $0"),
     edit("lauxlib.c", "lua_Integer d = lua_tointeger(L, narg);", "gyre_check(L, 1); $0"),
     edit("lbaselib.c", "n = strtoul(s1, &s2, base);", "gyre_check(L, lua_objlen(L, 1)); $0"),

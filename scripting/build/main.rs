@@ -11,8 +11,8 @@ use std::{env, fs};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-/// The argument with which this program runs itself as a child process, which compiles the unpatched sources
-/// only to reveal their location (see [`find_sources`]).
+/// This program runs itself as a child process with this argument. The child compiles the unpatched Lua
+/// sources, only so that the compiler reports where they are (see [`find_sources`]).
 const PROBE: &str = "probe";
 
 fn main() -> Result<()> {
@@ -84,11 +84,12 @@ fn patch(from: &Path, to: &Path) -> Result<Vec<PathBuf>> {
 fn compile(patched: &Path, files: &[PathBuf]) -> Result<()> {
     let mut build = cc::Build::new();
     build.files(files).file("native/gyre.c").include(patched).include("native").warnings(false);
-    // Lua's overflow checks assume that signed integers wrap; without this flag the optimizer deletes them.
+    // Lua's overflow checks assume that signed integers wrap; without `-fwrapv`, the optimizer deletes those
+    // checks.
     build.flag("-fwrapv").define("LUA_USE_POSIX", None).flag("-Werror=implicit-function-declaration");
     if env::var_os("CARGO_CFG_FUZZING").is_some() {
         build.define("GYRE_ASSERTIONS", None);
-        // GCC cannot emit the coverage counters that libFuzzer reads.
+        // Use clang if it is installed, because GCC cannot emit the coverage counters that libFuzzer reads.
         if Command::new("clang").arg("--version").output().is_ok() {
             build.compiler("clang").flag("-fsanitize-coverage=inline-8bit-counters,pc-table");
         }

@@ -21,9 +21,9 @@ fn main() {
             "a rate limiter",
             "local n = redis.call('incr', KEYS[1]) if n == 1 then redis.call('expire', KEYS[1], ARGV[1]) end return n",
         ),
-        ("a hundred numbers", "local t = {} for i = 1, 100 do t[i] = i end return t"),
-        ("JSON", "return cjson.encode({a = 1, b = {1, 2, 3}, c = 'text'})"),
-        ("a pattern", "return ('key:1234'):match('(%d+)')"),
+        ("returning a hundred numbers", "local t = {} for i = 1, 100 do t[i] = i end return t"),
+        ("encoding JSON", "return cjson.encode({a = 1, b = {1, 2, 3}, c = 'text'})"),
+        ("matching a pattern", "return ('key:1234'):match('(%d+)')"),
     ] {
         let source = ScriptSource::new(text.as_bytes());
         let started = Instant::now();

@@ -15,11 +15,11 @@
 #include "ltable.h"
 
 /*
- * Strings up to this length have the same hash as in Redis, so that `pairs` visits table keys of that length
- * in the same order as in Redis.
+ * Strings up to this length have the same hash as in Redis, so that `pairs` visits the keys of a table in the
+ * same order as in Redis, provided that no key is longer.
  */
 #define BYTEWISE_HASH_BYTES_MAX 64
-/* Maximum total number of arguments and results of `unpack`, as in Redis. */
+/* The limit on the number of arguments plus the number of results of one `unpack` call, as in Redis. */
 #define UNPACK_VALUES_MAX 8000
 
 __thread gyre_Counters gyre_counters;
@@ -30,7 +30,8 @@ gyre_Counters *gyre_thread_counters(void) {
 
 /*
  * Pauses the script, so that other requests can run. If no interpreter is running, there is nothing to pause,
- * so this only sets the counters to their maximum.
+ * so this function only sets the instruction and work counters to their maximum, which prevents further
+ * pauses.
  */
 void gyre_pause(void) {
   if (gyre_counters.meter)
@@ -40,8 +41,9 @@ void gyre_pause(void) {
 }
 
 /*
- * Runs when the instruction counter has dropped below zero. In a stopped script the counter is not reset, so
- * every further instruction raises the error again, and the script cannot continue by catching it with
+ * Runs when the instruction counter has dropped below zero. Pauses the script, or raises an error if the
+ * script has been stopped (killed, or out of memory). In a stopped script the counter is not reset, so every
+ * further instruction raises the error again. The script therefore cannot continue by catching the error with
  * `pcall`.
  */
 void gyre_tick(lua_State *L) {
@@ -75,8 +77,9 @@ int gyre_compare(const char *left, size_t left_length, const char *right, size_t
 }
 
 /*
- * Mixes the end of a long string into `hash`, eight bytes at a time: Lua's bytewise hash of all bytes would take a
- * millisecond per megabyte. Returns the length of the prefix that is left for the bytewise hash.
+ * Mixes the end of a long string into `hash`, eight bytes at a time. Hashing the whole string byte by byte,
+ * with Lua's own hash function, would take a millisecond per megabyte. Returns the length of the prefix that
+ * Lua's hash function still has to process.
  */
 size_t gyre_hash_tail(const char *text, size_t length, unsigned int *hash) {
   uint64_t state = *hash, word;

@@ -12,7 +12,11 @@
 
 /* Maximum number of arguments or results of one C function. */
 #define GYRE_VALUES_MAX 8500
-/* A function name longer than this appears as "?" in error messages. A longer __mode string is ignored. */
+/*
+ * A function name longer than this appears as "?" in error messages. The same limit applies to the `__mode`
+ * string of a metatable, which makes a table weak. The garbage collector ignores a longer one, because
+ * searching it would be slow.
+ */
 #define GYRE_NAME_BYTES_MAX 256
 /*
  * If the heap exceeds the garbage collector's threshold by more than this (Lua calls the excess *debt*), the
@@ -21,8 +25,9 @@
 #define GYRE_LARGE_DEBT_BYTES 65536
 /*
  * The tables that outlive a script, such as Lua's registry and the cache of compiled scripts, have at most
- * 2^12 hash slots. A larger table therefore belongs to the script, and may lose entries when the script is
- * stopped.
+ * 2^GYRE_HOST_TABLE_BITS_MAX hash slots. A larger table therefore belongs to the running script. If the
+ * script is stopped while such a table is being rehashed, it is safe to abandon the rehash, although the
+ * table then loses entries.
  */
 #define GYRE_HOST_TABLE_BITS_MAX 12
 
@@ -35,7 +40,7 @@ typedef struct gyre_Counters {
   ptrdiff_t instructions; /* VM instructions left until the next pause */
   ptrdiff_t work;         /* work units (a few nanoseconds each) left until the next pause */
   _Bool is_stopped;       /* whether the script must end: it was killed, or has run out of memory */
-  _Bool is_protected;     /* whether mlua can handle a memory error from the current API call */
+  _Bool is_protected;     /* whether a memory error may be raised now, because mlua would catch it */
   const void *meter;      /* the Rust `Meter` that enforces the limits; NULL while no interpreter runs */
   void (*pause)(const void *meter);
   _Bool (*grow_heap)(const void *meter, size_t bytes);
@@ -46,8 +51,9 @@ extern __thread gyre_Counters gyre_counters __attribute__((tls_model("initial-ex
 #define gyre_unlikely(condition) __builtin_expect(!!(condition), 0)
 
 /*
- * Counts `units` of work, and pauses the script when its time slice is used up. A pause only switches stacks
- * and leaves the Lua state untouched, so this macro is safe at any point.
+ * Counts `units` of work, and pauses the script when its time slice is used up. The interpreter runs on a
+ * native stack of its own. A pause only switches back to the thread's stack, and leaves the Lua state
+ * untouched, so this macro is safe at any point.
  */
 #define gyre_charge(units) (gyre_unlikely((gyre_counters.work -= (ptrdiff_t)(units)) < 0) ? gyre_pause() : (void)0)
 

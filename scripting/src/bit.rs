@@ -23,8 +23,9 @@ pub(crate) fn library(lua: &Lua) -> mlua::Result<Table> {
     Ok(table)
 }
 
-/// Rounds the argument at `position` to an integer, and returns the lowest 32 bits of that integer. Adding
-/// 2^52 + 2^51 moves those bits to the low end of the mantissa.
+/// Rounds the argument at `position` to an integer, and returns the lowest 32 bits of that integer. As in Lua
+/// BitOp, this is done by adding 2^52 + 2^51. A float of that magnitude has no fractional part, so the
+/// addition rounds the argument, and leaves the integer in the lowest bits of the mantissa.
 fn bits(args: &Arguments<'_>, position: usize) -> Result<u32, NativeError> {
     const ROUNDING_BIAS: f64 = 6_755_399_441_055_744.0;
     let bits = (args.number(position)? + ROUNDING_BIAS).to_bits();
@@ -46,6 +47,7 @@ fn shift(args: &Arguments<'_>, operation: fn(u32, u32) -> u32) -> Result<Value, 
     Ok(signed(operation(bits(args, 1)?, bits(args, 2)? & 31)))
 }
 
+/// `bit.tohex`. The second argument is the number of digits. If it is negative, the digits are uppercase.
 fn to_hex(args: &Arguments<'_>) -> Result<String, NativeError> {
     let value = bits(args, 1)?;
     let digits = if args.len() < 2 { 8 } else { bits(args, 2)?.cast_signed() };

@@ -12,12 +12,12 @@ const CHUNKS_MAX: usize = 1000;
 /// memory as the sources.
 const SOURCE_BYTES_MAX: usize = 4 << 20;
 
-/// The SHA-1 of the source, and whether it was compiled as a library. The same source compiles to different
-/// chunks as a library and as a script.
+/// The SHA-1 of the source, and whether the source was compiled as a function library (`FUNCTION LOAD`). The
+/// same source compiles to different chunks as a library and as a script.
 pub(crate) type ChunkKey = (Sha, bool);
 
-/// Maps scripts to the indexes of their compiled functions in a Lua table. Evicts the least recently used
-/// script first.
+/// The compiled scripts themselves are stored in a Lua table that the caller owns. This cache maps each
+/// script to its index in that table. When the cache is full, it evicts the least recently used script.
 #[derive(Default)]
 pub(crate) struct ChunkCache {
     by_key: RefCell<HashMap<ChunkKey, Chunk>>,
@@ -41,8 +41,8 @@ impl ChunkCache {
         Some(chunk.index)
     }
 
-    /// Adds a script. Returns its table index and the indexes of the evicted scripts, or `None` if its source
-    /// is too large to cache.
+    /// Adds a script. Returns its table index and the indexes of the evicted scripts, or `None` if the new
+    /// script's source is too large to cache.
     pub(crate) fn insert(&self, key: ChunkKey, source_bytes: usize) -> Option<(u64, Vec<u64>)> {
         if source_bytes > SOURCE_BYTES_MAX / 4 {
             return None;

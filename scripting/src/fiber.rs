@@ -1,5 +1,5 @@
-//! The code that runs on an interpreter's own stack (its *fiber*). It starts Lua, and runs one script at a
-//! time until it is shut down.
+//! The code of an interpreter's *fiber*, which is a coroutine with its own native stack. The fiber starts
+//! Lua, and then runs one script at a time until the interpreter is shut down.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -23,19 +23,20 @@ use crate::to_lua::VALUE_BYTES;
 /// Maximum heap size of an idle interpreter. If a script leaves a larger heap, a full garbage collection
 /// runs.
 const IDLE_BYTES_MAX: usize = 4 << 20;
-/// If the heap still exceeds this size after a collection that [`IDLE_BYTES_MAX`] triggered, the interpreter
-/// is discarded, together with its compiled scripts.
+/// If the heap still exceeds this size after the garbage collection that is described at [`IDLE_BYTES_MAX`],
+/// the interpreter is discarded, together with its compiled scripts.
 const RETAINED_BYTES_MAX: usize = 3 << 20;
 /// The memory that is reserved for a script before it starts, in addition to the current heap size.
 const INITIAL_RESERVATION_BYTES: usize = 128 << 10;
-/// Maximum total size of the names and descriptions of a library's functions, which the server stores.
+/// Maximum total size of the names and descriptions of a library's functions. It is limited because the
+/// server keeps them after the library has been loaded.
 const FUNCTION_INFO_BYTES_MAX: usize = 4 << 20;
 
 /// The names under which code appears in error messages. Lua calls a unit of compiled code a *chunk*.
 pub(crate) const SCRIPT_CHUNK_NAME: &str = "@user_script";
 pub(crate) const FUNCTION_CHUNK_NAME: &str = "@user_function";
 
-/// A message to the fiber from the caller, which is the `Interpreter` that resumes it.
+/// A message to the fiber from its *caller*, the `Interpreter` that resumes the fiber.
 pub(crate) enum FiberInput {
     Call(Box<ScriptCall>),
     Continue,
@@ -186,9 +187,9 @@ impl<'a> Sandbox<'a> {
                 format!("ERR Error running script {}, {}", name(), error_message(&error))
             }
         });
-        // Collect garbage before `Meter::end` lifts the script's time and memory limits. That way the
-        // collection of a large heap pauses to let other requests run, and the heap counts against the memory
-        // budget until it has been freed.
+        // Collect garbage before `Meter::end` lifts the script's time and memory limits. That way a long
+        // garbage collection pauses regularly to let other requests run, and the heap counts against the
+        // memory budget until it has been freed.
         let is_reusable = self.shrink_heap() && !self.run.meter.is_out_of_memory();
         let result = self.run.meter.end().map_or(result, Err);
         FiberResult { result, functions, logs: self.run.take_logs(), is_reusable }
@@ -205,7 +206,7 @@ impl<'a> Sandbox<'a> {
         let meter = self.run.meter;
         if meter.try_reserve_heap(INITIAL_RESERVATION_BYTES).is_err() {
             // The node's memory budget is exhausted. Free the memory of earlier scripts, so that a small
-            // script fits in the first 512 KiB of the heap, which do not count against the budget.
+            // script can still run: the first 512 KiB of the heap do not count against the budget.
             self.chunks.clear();
             self.compiled.clear()?;
             self.collect_garbage()?;
@@ -314,7 +315,7 @@ impl<'a> Sandbox<'a> {
     }
 
     /// Collects garbage until the heap stops shrinking noticeably. One cycle is not enough, because each
-    /// cycle only halves Lua's string table and scratch buffer.
+    /// cycle shrinks Lua's table of interned strings and its scratch buffer by at most half.
     fn collect_garbage(&self) -> mlua::Result<()> {
         self.reset.call::<()>(())?;
         loop {
@@ -335,8 +336,9 @@ pub(crate) fn compile(lua: &Lua, name: &'static str, code: &[u8]) -> Result<LuaF
     if code.first() == Some(&0x1b) {
         return Err("attempt to load a binary chunk".to_string());
     }
-    // Gyre's patched Lua lexer does not count the time that it spends on whitespace and comments. So count
-    // work for the whole source here, which pauses the script if its time slice is used up.
+    // Gyre's patched Lua lexer does not count the time that it spends on whitespace and comments. To make up
+    // for that, count one unit of work for each byte of the source here. This pauses the script if its time
+    // slice is used up.
     Work::new().charge(code.len());
     lua.load(code)
         .set_name(name)

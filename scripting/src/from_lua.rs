@@ -9,8 +9,8 @@ use crate::native::{MESSAGE_BYTES_MAX, NativeError, lossy_string};
 use crate::number;
 use crate::to_lua::FieldNames;
 
-/// Maximum nesting depth of a reply. Redis has no fixed limit, but fails when Lua's stack is full. Gyre
-/// returns the same error message as Redis does then.
+/// Maximum nesting depth of a reply. Redis has no fixed limit, but fails when Lua's stack is full. At this
+/// limit, Gyre returns the error message that Redis returns for a full stack.
 const DEPTH_MAX: usize = 1000;
 /// Maximum total number of items in a reply. A small table can expand to a huge reply by referencing itself
 /// or another table many times.
@@ -136,6 +136,7 @@ impl ReplyBuilder<'_> {
     }
 }
 
+/// Converts a `Value::Integer` to a `Value::Number`, and returns any other value unchanged.
 fn as_number(value: Value) -> Value {
     match value {
         Value::Integer(number) => Value::Number(number::from_integer(number)),

@@ -1,5 +1,6 @@
-//! The host interface of the Lua sandbox: the Rust functions that the sandbox's Lua code uses. Some are
-//! libraries that the sandbox exposes to scripts, and the others are helpers that scripts cannot access.
+//! The host interface of the Lua sandbox: the Rust functions that the sandbox's Lua code uses. Some of these
+//! functions form the libraries that the sandbox exposes to scripts, such as `redis` and `cjson`. The rest
+//! are helpers that scripts cannot access.
 
 use std::rc::Rc;
 

@@ -1,4 +1,5 @@
-//! The public API: interpreters, running scripts, and the messages that the caller exchanges with them.
+//! The public API: interpreters, scripts in progress, and the messages that the caller exchanges with a
+//! script.
 
 use std::fmt;
 use std::io;
@@ -18,8 +19,8 @@ const STACK_BYTES: usize = 8 << 20;
 
 /// One invocation of a script.
 ///
-/// A script's behavior depends only on these fields and on the replies that it receives, so it can be retried
-/// from the start.
+/// A script's behavior depends only on these fields and on the replies that it receives, so the script can be
+/// retried from the start.
 #[derive(Clone, Debug)]
 pub struct ScriptCall {
     pub code: ScriptCode,
@@ -45,8 +46,8 @@ pub enum ScriptCode {
     Script(ScriptSource),
     /// A script that is compiled but not run. If it compiles, the result is `OK`.
     CompileOnly(ScriptSource),
-    /// A function library (`FUNCTION LOAD`), whose code is run to find out which functions it registers. They
-    /// are returned in [`ScriptOutput::functions`].
+    /// A function library (`FUNCTION LOAD`), whose code is run to find out which functions it registers.
+    /// Those functions are returned in [`ScriptOutput::functions`].
     Library(ScriptSource),
     /// A function of a library. The library's code runs again before each call, so no variable keeps its
     /// value between calls.
@@ -68,9 +69,10 @@ pub enum ScriptInput {
     Continue,
     /// The reply to [`ScriptStep::Command`].
     Reply(Reply),
-    /// Stops the script with this error, which it cannot catch. The script runs no further instruction and
-    /// calls no command. The next step is [`ScriptStep::Done`], unless a large heap must be freed first,
-    /// which takes more [`ScriptStep::Pause`] steps.
+    /// Stops the script with this error message. The script cannot catch the error. The script runs no
+    /// further instruction and calls no command. [`ScriptExecution::resume`] then normally returns
+    /// [`ScriptStep::Done`]. If a large heap must be freed first, it returns [`ScriptStep::Pause`] until the
+    /// heap has been freed.
     Stop(String),
 }
 
@@ -118,7 +120,7 @@ pub enum ScriptLogLevel {
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum InterpreterStartError {
-    /// Its stack could not be allocated.
+    /// The interpreter's stack could not be allocated.
     Stack(io::Error),
     /// The Lua state could not be initialized.
     Lua(String),
@@ -188,8 +190,9 @@ impl fmt::Debug for Interpreter {
 }
 
 impl Drop for Interpreter {
-    /// Resumes the fiber until it exits normally. Dropping a suspended coroutine would unwind its stack,
-    /// which is unsafe here, because the stack holds frames of Lua's C code.
+    /// Resumes the interpreter's coroutine (its *fiber*) until it exits normally. Dropping a suspended
+    /// coroutine would unwind its stack, which is unsafe here, because the stack holds frames of Lua's C
+    /// code.
     fn drop(&mut self) {
         while !self.fiber.done() {
             let _ = self.fiber.resume(FiberInput::Shutdown);
@@ -199,7 +202,7 @@ impl Drop for Interpreter {
 
 /// A script in progress. It may be dropped at any time, but dropping frees its Lua heap all at once, which
 /// blocks the thread for up to half a second. To avoid blocking, end the script with [`ScriptInput::Stop`],
-/// which frees the heap over several steps.
+/// which frees the heap gradually, over several calls to [`ScriptExecution::resume`].
 #[derive(Debug)]
 pub struct ScriptExecution(State);
 

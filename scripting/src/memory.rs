@@ -15,11 +15,11 @@ use crate::native::NativeError;
 /// log lines, and the script's result.
 pub const MEMORY_BYTES_MAX: usize = 256 << 20;
 
-/// This much of each script's memory does not count against the budget, so that small scripts can run even
-/// while the budget is exhausted.
+/// This many bytes of each script's memory do not count against the budget, so that small scripts can run
+/// even while the budget is exhausted.
 const BUDGET_EXEMPT_BYTES: usize = 512 << 10;
-/// The size that Lua's heap may reach, and the amount that is reserved from the budget, change in multiples
-/// of this many bytes.
+/// Memory is reserved from the budget in multiples of this many bytes. The size up to which Lua's heap may
+/// grow changes in the same steps.
 const RESERVATION_STEP_BYTES: usize = 64 << 10;
 /// A full [`Buffer`] below this size doubles its capacity. A larger one grows by only a quarter, because
 /// unused capacity also counts against the script's memory limit.
@@ -163,7 +163,7 @@ impl Drop for BufferReservation {
 }
 
 /// A buffer for the output of a library function such as `cjson.encode`. Its memory counts against the
-/// script's memory limit, and the script can be paused or stopped while much data is appended.
+/// script's memory limit, and the script can be paused or stopped in the middle of a large append.
 #[derive(Default)]
 pub(crate) struct Buffer {
     bytes: Vec<u8>,

@@ -1,13 +1,13 @@
 //! Measures the time and memory of the running script, and pauses or stops it.
 //!
-//! The patched Lua interpreter (`native/gyre.h`) and the library functions written in Rust count down the
-//! same thread-local [`Counters`]: one for Lua instructions, and one for other work. When either counter
-//! drops below zero, the script *pauses*: the interpreter, which runs on its own stack, is suspended, and
-//! control returns to the *caller*, the code that drives the script. A pause does not touch the Lua state, so
-//! it is safe even in the middle of a garbage collection.
+//! The patched Lua interpreter (`native/gyre.h`) and the library functions written in Rust share two
+//! thread-local [`Counters`], which they decrement as they run: one for Lua instructions, and one for other
+//! work. When either counter drops below zero, the script *pauses*: the interpreter, which runs on its own
+//! stack, is suspended, and control returns to the *caller*, the code that drives the script. A pause does
+//! not touch the Lua state, so it is safe even in the middle of a garbage collection.
 //!
 //! *Stopping* a script raises a Lua error, which is not safe at every point. So a stop takes effect only at
-//! the next instruction, or when a library function next checks for it.
+//! the next instruction, or when a library function next checks whether the script has been stopped.
 //!
 //! This is the only module of the crate with unsafe code.
 
@@ -113,7 +113,7 @@ impl Meter<'_> {
         action(meter.expect("only code on an interpreter's stack is metered"))
     }
 
-    /// Starts metering a script whose `os.clock` begins at `now_ms`.
+    /// Starts metering a script. `now_ms` is the initial value of the script's `os.clock`.
     pub(crate) fn begin(&self, now_ms: u64) {
         self.counters.instructions.set(PAUSE_INSTRUCTIONS);
         self.counters.work.set(PAUSE_WORK);
@@ -182,8 +182,9 @@ impl Meter<'_> {
         self.handle_input(self.suspend(FiberOutput::Pause));
     }
 
-    /// Acts on the `input` with which the caller has resumed the script. Returns the command reply in `input`
-    /// (null for `Continue`), or stops the script and returns `None`.
+    /// Acts on the `input` with which the caller has resumed the script. If `input` is a command's reply,
+    /// returns that reply, and if it is `Continue`, returns a null reply. For any other input, stops the
+    /// script and returns `None`.
     fn handle_input(&self, input: FiberInput) -> Option<Reply> {
         match input {
             FiberInput::Reply(reply) => return Some(reply),
@@ -194,6 +195,7 @@ impl Meter<'_> {
         None
     }
 
+    /// Marks the script as stopped. `reason` becomes its error reply, unless it was already stopped.
     fn stop(&self, reason: String) {
         self.stop_reason.borrow_mut().get_or_insert(reason);
         self.counters.is_stopped.set(true);
@@ -209,7 +211,8 @@ impl Meter<'_> {
         NativeError::Stopped
     }
 
-    /// Reserves the current heap size plus `bytes`. Does not stop the script if that fails.
+    /// Reserves enough memory for the heap to grow by `bytes` from its current size. Does not stop the script
+    /// if the reservation fails.
     pub(crate) fn try_reserve_heap(&self, bytes: usize) -> Result<(), MemoryLimit> {
         let total_bytes = self.lua.used_memory().saturating_add(bytes);
         if total_bytes > self.account.borrow().heap_bytes() {
@@ -232,8 +235,8 @@ impl Meter<'_> {
         self.account.borrow_mut().shrink_buffers(bytes);
     }
 
-    /// Runs `action`, and checks each of its Lua allocations against the memory limits. All compilation and
-    /// all execution of script code must happen inside such an `action`.
+    /// Runs `action` in *protected* mode, in which each Lua allocation is checked against the memory limits
+    /// and may fail. Script code must be compiled and executed only in this mode.
     pub(crate) fn protected<T>(&self, action: impl FnOnce() -> T) -> T {
         self.with_protection(true, action)
     }
@@ -265,6 +268,7 @@ impl Meter<'_> {
         result
     }
 
+    /// In protected mode, sets Lua's heap limit to the size that is currently reserved for the heap.
     fn apply_heap_limit(&self) {
         if self.counters.is_protected.get() {
             self.set_lua_heap_limit(self.account.borrow().heap_bytes().max(1));
@@ -304,8 +308,8 @@ impl Work {
         }
     }
 
-    /// Like [`Work::charge`], but returns an error if the script has been stopped. With 0 units, it serves as
-    /// a check for a stop.
+    /// Like [`Work::charge`], but returns an error if the script has been stopped. Call it with 0 units just
+    /// to check whether the script has been stopped.
     #[inline]
     pub(crate) fn charge_checked(self, units: usize) -> Result<(), NativeError> {
         self.charge(units);
@@ -337,7 +341,7 @@ impl Work {
         Ok(length)
     }
 
-    /// `bytes` up to the first NUL, like a C string.
+    /// The part of `bytes` before the first NUL byte, which is where a C string would end.
     pub(crate) fn until_nul(self, bytes: &[u8]) -> &[u8] {
         let length = memchr::memchr(0, bytes).unwrap_or(bytes.len());
         self.charge(length / 16);

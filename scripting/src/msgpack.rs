@@ -14,7 +14,8 @@ const PACK_DEPTH_MAX: usize = 16;
 const UNPACK_DEPTH_MAX: usize = 2000;
 /// Maximum number of results of one `unpack`: somewhat fewer than Lua's stack can hold.
 const RESULTS_MAX: usize = 7000;
-/// The size of the longest encoding of a number or a length: a type byte and eight more bytes.
+/// The maximum size of an encoded number, or of the header that states the length of a string, array or map:
+/// a type byte and eight more bytes.
 const HEADER_BYTES_MAX: usize = 9;
 
 pub(crate) fn library(lua: &Lua) -> mlua::Result<Table> {
@@ -111,7 +112,8 @@ impl Packer {
 }
 
 /// Appends a type byte and a length. `formats` lists the maximum length and the type byte of each format. The
-/// first format stores the length in the type byte, and the others in the following one, two or four bytes.
+/// first format stores the length in the type byte, and the other formats store it in the one, two or four
+/// bytes after the type byte.
 fn pack_length(out: &mut Vec<u8>, length: usize, formats: &[(usize, u8)]) {
     let format_index = formats.iter().position(|(length_max, _)| length <= *length_max);
     let Some((index, (length_max, type_byte))) =
@@ -163,8 +165,8 @@ fn pack_integer(out: &mut Vec<u8>, number: i64) {
     out.extend(number.to_be_bytes().iter().skip(8 - count));
 }
 
-/// Unpacks up to `limit` values starting at byte `offset`, and returns them preceded by the offset of the
-/// next value (-1 at the end of the input). Without a limit, returns all values and no offset.
+/// Unpacks up to `limit` values starting at byte `offset`, and returns the offset of the next value (-1 at
+/// the end of the input), followed by the unpacked values. Without a limit, returns all values and no offset.
 fn unpack(args: &Arguments<'_>, limit: Option<i64>, offset: i64) -> Result<MultiValue, NativeError> {
     let text = args.text(1)?;
     let text = text.as_bytes();
@@ -172,6 +174,7 @@ fn unpack(args: &Arguments<'_>, limit: Option<i64>, offset: i64) -> Result<Multi
     // no offset.
     let limit = limit.filter(|limit| *limit != 0 || offset != 0);
     if offset < 0 || limit.is_some_and(|limit| limit < 0) {
+        // As in Redis, the number that the message calls the limit is actually the length of the input.
         return Err(NativeError::new(format!(
             "Invalid request to unpack with offset of {offset} and limit of {}.",
             text.len()
@@ -299,6 +302,7 @@ impl<'a> Unpacker<'a> {
         Ok(Value::Table(table))
     }
 
+    /// Enters a nested array or map. Fails if that exceeds [`UNPACK_DEPTH_MAX`].
     fn descend(&mut self) -> Result<(), NativeError> {
         self.depth += 1;
         match self.depth > UNPACK_DEPTH_MAX {

@@ -20,7 +20,7 @@ pub(crate) const MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// The last return value of a function that raises an error. `gyre_is_raise_marker` in `native/gyre.h` checks
 /// for it. A script cannot forge the marker, because scripts cannot create light userdata.
 const RAISE_MARKER: LightUserData = LightUserData(ptr::without_provenance_mut(1));
-/// Units of [`Work`] for passing one argument to Rust.
+/// The cost of passing one argument from Lua to Rust, in units of [`Work`].
 const ARGUMENT_WORK: usize = 20;
 
 /// Maximum number of stack frames that are searched to find the line of the script that caused an error.
@@ -29,9 +29,10 @@ const STACK_SEARCH_DEPTH_MAX: usize = 64;
 /// An error of a Rust function that a script has called.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum NativeError {
-    /// A message, raised as a string that starts with the location of the call.
+    /// An error message. It is raised as a Lua string, prefixed with the source location of the call.
     Text(String),
-    /// An error reply, raised as a table.
+    /// An error reply. It is raised as a Lua table with an `err` field. `is_from_command` is set if the error
+    /// is the reply of a command that the script has called.
     Reply { text: String, is_from_command: bool },
     /// The script was stopped or is out of memory. The error reply for the client is stored in the [`Meter`].
     Stopped,
@@ -84,7 +85,8 @@ impl From<mlua::Error> for NativeError {
     }
 }
 
-/// The chunk name and line number of the script's innermost stack frame.
+/// The chunk name (the source name in Lua's error messages) and line number of the script's innermost stack
+/// frame.
 pub(crate) fn script_location(lua: &Lua) -> Option<(String, usize)> {
     (1..STACK_SEARCH_DEPTH_MAX).map_while(|level| lua.inspect_stack(level, location_of)).flatten().next()
 }
@@ -137,7 +139,7 @@ pub(crate) fn error_message(error: &mlua::Error) -> String {
     }
 }
 
-/// Adds a function to `table`.
+/// Adds the Rust function `function` to `table` under `name`, so that scripts can call it.
 pub(crate) fn register<R: IntoLuaMulti>(
     lua: &Lua,
     table: &Table,

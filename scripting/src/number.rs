@@ -20,8 +20,8 @@ pub(crate) fn from_unsigned(number: u64) -> f64 {
     number as f64
 }
 
-/// Truncates `number` to an integer, and returns its 64 bits, in two's complement if it is negative. NaN and
-/// values below `i64::MIN` give 2^63, and values above `u64::MAX` give 0.
+/// Truncates `number` to an integer, and returns the 64 bits of that integer, in two's complement if it is
+/// negative. NaN and values below `i64::MIN` give 2^63, and values above `u64::MAX` give 0.
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the range is checked first")]
 pub(crate) fn to_bits(number: f64) -> u64 {
     const LIMIT: f64 = 18_446_744_073_709_551_616.0;
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_that_do_not_fit_become_the_smallest_integer() {
+    fn nan_and_out_of_range_numbers_convert_to_the_smallest_integer() {
         assert_eq!(to_integer(-3.99), -3);
         assert_eq!(to_integer(1e300), i64::MIN);
         assert_eq!(to_integer(f64::NAN), i64::MIN);

@@ -16,8 +16,8 @@ const CAPTURES_MAX: usize = 32;
 /// Maximum nesting depth of repetitions and captures, as in later versions of Lua (`MAXCCALLS`).
 const DEPTH_MAX: usize = 200;
 
-/// A search for plain text first looks for this many leading bytes of that text (the needle), and compares
-/// the rest of the needle only where they occur.
+/// When `string.find` searches for plain text (the *needle*) instead of a pattern, it first looks only for
+/// this many leading bytes of the needle. It compares the whole needle only where those bytes occur.
 const NEEDLE_HEAD_BYTES: usize = 1024;
 
 /// `string.find`.
@@ -77,8 +77,8 @@ pub(crate) fn match_first(args: &Arguments<'_>) -> Result<MultiValue, NativeErro
 }
 
 /// Implements `host.search(subject, pattern, from, allows_anchor)`, on which `lua/strings.lua` builds
-/// `gmatch` and `gsub`. Returns the first and the last position of the next match, and its captures. A
-/// leading `^` is an anchor if `allows_anchor` is true, and a literal character otherwise.
+/// `gmatch` and `gsub`. Returns the first and the last position of the next match, followed by the match's
+/// captures. A leading `^` is an anchor if `allows_anchor` is true, and a literal character otherwise.
 pub(crate) fn search_next(args: &Arguments<'_>) -> Result<MultiValue, NativeError> {
     let (subject, pattern) = (args.text(1)?, args.text(2)?);
     let (subject, pattern) = (subject.as_bytes(), pattern.as_bytes());
@@ -151,7 +151,7 @@ struct Matcher<'a> {
     pattern: &'a [u8],
     /// Whether the pattern began with the anchor `^`, which has been removed from `pattern`.
     is_anchored: bool,
-    /// The start offset in the subject and the end of each capture.
+    /// For each capture, the offset in the subject at which it starts, and how or where it ends.
     captures: Vec<(usize, CaptureEnd)>,
     depth: usize,
     work: Work,
@@ -457,7 +457,7 @@ impl<'a> Matcher<'a> {
         })
     }
 
-    /// The first and the last position of the match, and its captures.
+    /// The first and the last position of the match as Lua values, followed by the match's captures.
     fn results(&self, lua: &Lua, start: usize, end: usize) -> Result<MultiValue, NativeError> {
         let ends = [Ok(lua_position(start + 1)), Ok(lua_position(end))];
         let captures = (0..self.captures.len()).map(|index| self.capture(lua, index, start, end));

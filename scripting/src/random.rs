@@ -3,7 +3,7 @@
 use crate::native::{Arguments, NativeError};
 use crate::number;
 
-/// A `drand48` generator. Its state is the lower 48 bits of the field.
+/// A `drand48` generator. Its state is the lower 48 bits of the `u64`.
 pub(crate) struct Random(u64);
 
 const STATE_MASK: u64 = (1 << 48) - 1;

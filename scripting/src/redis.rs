@@ -57,7 +57,9 @@ pub(crate) fn library<'scope, 'env>(
         });
         Ok(Value::Nil)
     })?;
-    // A script's writes are committed together when it ends, so the replication mode has no effect.
+    // A script's writes are always committed together when the script ends, so `redis.set_repl` only
+    // validates its argument. The function takes one argument; the error message that asks for two is copied
+    // from Redis.
     registrar.register("set_repl", |_, args| {
         expect_one_arg(args, "redis.set_repl() requires two arguments.")?;
         match integer_or_zero(args, 1) {
@@ -180,8 +182,8 @@ fn call(run: &RunState<'_>, args: &Arguments<'_>, prefix: Option<&[u8]>) -> Resu
         // Integers and nulls need no memory on the Lua heap, so nothing has to be reserved.
         return Ok(run.field_names.to_lua(args.lua, &reply, run.resp())?);
     }
-    // The Rust reply and its Lua copy both exist until the conversion ends, and the conversion may pause. So
-    // reserve memory for each of them.
+    // The Rust reply and its Lua copy both exist until the conversion ends, and other requests may run in the
+    // meantime, because the script can pause during the conversion. So reserve memory for both.
     let (bytes, mut reservation) = (reply_bytes(&reply), BufferReservation::default());
     reservation.grow(bytes)?;
     run.meter.with_reserved_heap(bytes, || Ok(run.field_names.to_lua(args.lua, &reply, run.resp())?))

@@ -1,5 +1,5 @@
-//! The state that belongs to the running script, and that library functions such as `redis.setresp` and
-//! `math.random` read and change.
+//! The state of the running script. Library functions such as `redis.setresp` and `math.random` read and
+//! change this state.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -17,8 +17,9 @@ use crate::number;
 use crate::random::Random;
 use crate::to_lua::FieldNames;
 
-/// Maximum number of log lines per script, and their maximum total size.
+/// Maximum number of lines that one execution of a script may log with `redis.log`.
 const LOG_LINES_MAX: usize = 1000;
+/// Maximum total size of those lines, in bytes.
 const LOG_BYTES_MAX: usize = 1 << 20;
 
 pub(crate) struct RunState<'y> {
@@ -97,8 +98,8 @@ impl<'y> RunState<'y> {
         self.logs.take().lines
     }
 
-    /// Joins `parts` with spaces, and records the result as a log line. If the line would exceed
-    /// [`LOG_LINES_MAX`] or [`LOG_BYTES_MAX`], it is dropped without being allocated.
+    /// Joins `parts` with spaces, and records the result as a log line. If the script's log would then exceed
+    /// [`LOG_LINES_MAX`] or [`LOG_BYTES_MAX`], the line is dropped before any memory is allocated for it.
     pub(crate) fn log(&self, level: ScriptLogLevel, parts: &[LuaString]) -> Result<(), NativeError> {
         let mut logs = self.logs.borrow_mut();
         let bytes = parts.iter().map(|part| part.as_bytes().len() + 1).sum::<usize>().saturating_sub(1);

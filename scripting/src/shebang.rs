@@ -1,4 +1,5 @@
-//! Parses the shebang line of scripts and libraries: `#!lua name=library flags=no-writes,allow-oom`.
+//! Parses the shebang line of a script, such as `#!lua flags=no-writes,allow-oom`, or of a function library,
+//! such as `#!lua name=mylib`.
 //!
 //! Parsing needs no Lua interpreter. This crate only reports the flags; it is up to the server to act on
 //! them.
@@ -64,8 +65,8 @@ impl FromIterator<ScriptFlags> for ScriptFlags {
 /// A script, split into its flags and its code.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ParsedScript<'a> {
-    /// `None` if the script has no shebang. Such a script behaves as in Redis versions before flags were
-    /// introduced.
+    /// `None` if the script has no shebang. Such a script behaves as scripts did before Redis 7 introduced
+    /// flags.
     pub flags: Option<ScriptFlags>,
     /// The code to compile. It includes the newline that ends the shebang, which preserves line numbers.
     pub code: &'a [u8],

@@ -28,7 +28,7 @@ impl Sha {
         Ok(Self(hasher.finalize().into()))
     }
 
-    /// Reads 40 hexadecimal digits of either case.
+    /// Parses 40 hexadecimal digits, in uppercase or lowercase.
     pub fn parse(digits: &[u8]) -> Option<Self> {
         let mut sha = [0; 20];
         if digits.len() != 40 {
@@ -66,7 +66,7 @@ pub struct ScriptSource {
 }
 
 impl ScriptSource {
-    /// Stores `text` and computes its SHA-1, by which later calls find the compiled script.
+    /// Stores `text` and computes its SHA-1, which is the key of the script in the cache of compiled scripts.
     pub fn new(text: impl Into<Arc<[u8]>>) -> Self {
         let text = text.into();
         let sha = Sha::of(&text);

@@ -75,8 +75,8 @@ impl<'a> FormatParser<'a> {
         Ok(Some(Item { letter: *letter, bytes, padding }))
     }
 
-    /// Applies an item that packs no value: one that sets the byte order or the alignment, or a space, which
-    /// is ignored.
+    /// Applies an item that packs no value. `<` and `>` set the byte order, `!` sets the alignment, and a
+    /// space is ignored. Any other letter is an error.
     fn apply_option(&mut self, letter: u8, args: &Arguments<'_>) -> Result<(), NativeError> {
         match letter {
             b' ' => {}
@@ -139,6 +139,7 @@ fn pack(args: &Arguments<'_>) -> Result<Value, NativeError> {
                 arg_position += 1;
                 let text = text.as_bytes();
                 let bytes = if bytes == 0 { text.len() } else { bytes };
+                // As in Redis, the error reports the position after that of the string argument.
                 buffer.extend(
                     text.get(..bytes).ok_or_else(|| args.bad_argument(arg_position, "string too short"))?,
                 )?;

@@ -26,7 +26,7 @@ pub(crate) fn interpreter() -> Interpreter {
     Interpreter::new("7.4.0", &MemoryBudget::new(usize::MAX)).unwrap()
 }
 
-/// A call of the script `text` with a key and an argument.
+/// Creates a call that runs the script `text` with `KEYS = {'key'}` and `ARGV = {'argument'}`.
 pub(crate) fn script(text: &str) -> ScriptCall {
     let mut call = ScriptCall::new(ScriptCode::Script(ScriptSource::new(text.as_bytes())));
     call.keys = vec![b"key".to_vec()];

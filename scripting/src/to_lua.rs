@@ -130,7 +130,8 @@ impl FieldNames {
     }
 }
 
-/// The estimated size of a string or an array element in Lua, without the string's bytes.
+/// The estimated size of one value in Lua, such as an array element. For a string, the string's length must
+/// be added.
 pub(crate) const VALUE_BYTES: usize = 48;
 /// The estimated size of a small table.
 const TABLE_BYTES: usize = 128;
@@ -187,8 +188,8 @@ fn set_if_key_is_valid(table: &Table, key: Value, value: impl mlua::IntoLua) -> 
     }
 }
 
-/// Normalizes an error to the form `CODE message` for the `err` field, and removes a leading `-`. The first
-/// word is taken as the code, unless it is the only word: then the code `ERR` is put before it.
+/// Normalizes an error to the form `CODE message` for the `err` field, and removes a leading `-`. If the text
+/// has several words, the first one is taken as the code. Otherwise the text is prefixed with the code `ERR`.
 pub(crate) fn error_text(text: &[u8]) -> Vec<u8> {
     let text = text.strip_prefix(b"-").unwrap_or(text);
     let (code, rest) = match text.iter().position(|byte| *byte == b' ') {

@@ -55,7 +55,7 @@ impl TlsHandshaker {
     }
 
     /// Performs the handshake on `socket` and passes the connection to `hand_off`. If `error_reply` is set,
-    /// sends that error and closes the connection instead.
+    /// does not call `hand_off`, but sends that error after the handshake and closes the connection.
     pub fn handshake(
         &self,
         socket: StdTcpStream,

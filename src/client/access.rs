@@ -17,10 +17,11 @@ use crate::config::Config;
 use crate::worker::Tick;
 use crate::worker::node::Node;
 
-/// The error for a command that may add data while the node [exceeds `max-data`](Node::is_over_max_data).
+/// The error for a command that may add data while the node's data [exceeds the `max-data`
+/// setting](Node::is_over_max_data).
 pub const MAX_DATA_EXCEEDED: &str = "OOM command not allowed when used data > 'max-data'.";
 
-/// Whether `command` must be rejected because it may add data and the node exceeds `max-data`.
+/// Whether `command` must be rejected because it may add data and the node's data exceeds `max-data`.
 #[inline]
 pub fn is_rejected_by_max_data(node: &Node, command: &Command) -> bool {
     node.is_over_max_data.load(Ordering::Relaxed) && command.flags.contains("denyoom")
@@ -37,10 +38,11 @@ pub fn users_not_loaded_reason(node: &Node) -> String {
     }
 }
 
-/// Which checks the requests of a connection need.
+/// Whether a connection has authenticated, and whether its requests need ACL checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AuthState {
-    /// The client has not authenticated, and may run only commands such as `AUTH`.
+    /// The client has not authenticated, and may run only the commands that need no authentication, such as
+    /// `AUTH` and `HELLO`.
     Unauthenticated,
     /// Each request is checked against the user's ACL rules.
     Restricted,
@@ -65,8 +67,9 @@ impl SessionSettings {
     }
 
     /// Whether the client may be sent `invalidation`, a message of client-side caching. In broadcast mode
-    /// (`BCAST`), an invalidation names a key that the client may never have read. To receive it, the
-    /// client's user must therefore have permission to read that key and to select the key's database.
+    /// (`BCAST`), an invalidation names a key that the client may never have read. To receive such an
+    /// invalidation, the client's user must therefore have permission to read that key and to select the
+    /// key's database.
     pub fn may_receive(&self, invalidation: &Invalidation) -> bool {
         let (Some(key), Some(db)) = (&invalidation.key, invalidation.broadcast_db) else { return true };
         self.auth_state == AuthState::Unrestricted
@@ -78,9 +81,10 @@ impl SessionSettings {
         table::resolve(request.args()).is_ok_and(|select| self.user.check(select, request.args()).is_ok())
     }
 
-    /// Whether the user may still use the selected database. The permission is checked only if this same user
-    /// ran the `SELECT`. As in Redis, a user that logs in on a connection after its `SELECT` may keep using
-    /// the selected database without that permission.
+    /// Whether the user may still use the selected database. Database 0 needs no permission. For any other
+    /// database, the permission to select it is checked only if the connection's current user is the one that
+    /// ran the `SELECT`. As in Redis, a client that runs `SELECT` and then logs in as another user may keep
+    /// using the database, even if the new user may not select it.
     fn may_use_database(&self) -> bool {
         self.db == 0 || self.selected_by != Some(self.user.id) || self.may_select(self.db)
     }
@@ -121,8 +125,9 @@ impl Session {
         Some(denial.into_error().into())
     }
 
-    /// Applies the current ACL users to this connection. Returns `false` if the connection must close because
-    /// its user was deleted, or may no longer use its database or its subscriptions.
+    /// Updates the connection's user from this node's current copy of the ACL users. Returns `false` if the
+    /// connection must close, because the user was deleted or has lost the permission for the selected
+    /// database or for one of the connection's subscriptions.
     pub(super) fn refresh_user(&mut self, config: &Config) -> bool {
         let (users, settings) = (&self.connections.shared.users, &mut self.settings);
         if settings.auth_state == AuthState::Unauthenticated {

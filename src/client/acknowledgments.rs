@@ -15,11 +15,13 @@ use tokio::sync::oneshot;
 use crate::worker::node::Node;
 
 /// Up to this many pending receipts are stored separately. Each further receipt is merged with the latest
-/// stored receipt of the same ledger, if there is one. The merged receipt names a range of ledger entries, so
-/// it also covers the writes that other connections made between the two writes.
+/// stored receipt of the same ledger, if there is one. The merged receipt names a range of ledger entries,
+/// which also includes any writes that other connections made in between. Its count can therefore be too low,
+/// but never too high.
 const SEPARATE_RECEIPTS_MAX: usize = 64;
-/// The maximum number of pending receipts. If a receipt arrives at this limit and cannot be merged, the
-/// oldest receipt is evicted: its acknowledgment count is kept, but can no longer be refreshed.
+/// The maximum number of pending receipts. If this limit has been reached and a new receipt cannot be merged,
+/// the oldest receipt is evicted. The evicted receipt's acknowledgment count is kept, but can no longer be
+/// refreshed.
 const RECEIPTS_MAX: usize = 256;
 
 /// A set of receipts that takes bounded memory. Merging and evicting receipts never makes the set's
@@ -60,7 +62,7 @@ impl Acknowledgments {
         self.final_count.map(Receipt::finalized).into_iter().chain(self.pending.iter().copied())
     }
 
-    /// How many replicas have acknowledged the least replicated write; `None` if there was no write.
+    /// The lowest number of nodes that have acknowledged any one of the writes; `None` if there was no write.
     pub fn count(&self) -> Option<usize> {
         self.receipts().map(|receipt| receipt.acked.into()).min()
     }
@@ -81,8 +83,9 @@ impl Acknowledgments {
         refreshed.receipts().for_each(|receipt| self.add(receipt));
     }
 
-    /// Returns a refreshed copy of the receipts. All pending receipts must belong to the ledger of this
-    /// node's worker number `worker`, which does the refresh. Returns `None` if there is no such worker.
+    /// Asks this node's worker with the index `worker` to refresh the receipts, and returns the refreshed
+    /// copy. All pending receipts must belong to that worker's ledger. Returns `None` if there is no such
+    /// worker.
     pub async fn refresh_on(&self, node: &Node, worker: u16) -> Option<Acknowledgments> {
         let (receipts, (sender, refreshed)) = (Vec::from_iter(self.receipts()), oneshot::channel());
         node.on_worker(worker.into(), move |worker| {
@@ -147,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn the_receipts_of_many_writes_are_bounded_and_cover_every_write() {
+    fn a_bounded_number_of_receipts_covers_any_number_of_writes() {
         let all: Acknowledgments = (0..1_000).map(|number| pending(2, number % 3, number)).collect();
         assert_eq!((all.pending.len(), all.final_count), (SEPARATE_RECEIPTS_MAX, None));
         for number in 0..1_000 {
@@ -165,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn the_count_rises_only_when_every_ledger_was_refreshed() {
+    fn the_count_is_the_minimum_over_all_ledgers_as_their_receipts_are_refreshed() {
         let mut all: Acknowledgments = [pending(1, 1, 0), pending(2, 2, 0)].into_iter().collect();
         let complete = Acknowledgments::from_iter([Receipt::finalized(3)]);
         all.replace(&all.of_ledger(ledger(1)), &complete);

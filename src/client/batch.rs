@@ -17,14 +17,15 @@ use crate::worker::Tick;
 /// A batch accepts no further commands once its encoded commands have reached this size.
 const BATCH_BYTES_MAX: usize = 16 << 10;
 
-/// Commands that have entered the session's pipeline, but have not been passed to the coordinator yet.
+/// Commands that have entered the session's [pipeline](crate::client::pipeline), which keeps their replies in
+/// order, but have not been passed to the coordinator yet.
 pub struct CommandBatch {
     db: u8,
     key: Vec<u8>,
     /// The key's position on the ring.
     position: u64,
     levels: Levels,
-    /// The sequence number of the first command in the session's pipeline, which numbers commands
+    /// The sequence number of the batch's first command. The session's pipeline numbers commands
     /// consecutively.
     first_sequence: u32,
     /// The number of commands in the batch.
@@ -33,9 +34,9 @@ pub struct CommandBatch {
     commands: Vec<u8>,
 }
 
-/// Adds a command that writes one collection to the current batch, or starts a new batch with it. This is the
-/// [fast path](crate::client::fast_path) of such commands: it runs directly in the event loop, without a
-/// task.
+/// Handles a command that writes to a single collection: appends the command to the current batch, or starts
+/// a new batch with it. This function is the [fast path](crate::client::fast_path) for such commands: it runs
+/// directly in the event loop, without spawning an async task.
 pub fn run(FastPathRequest { session, command, args, tick }: FastPathRequest<'_, '_>) -> Option<Dispatch> {
     let (db, levels) = (session.settings.db, session.settings.levels);
     let (key, next_sequence) = (args.arg(1), session.pipeline.next_sequence());

@@ -2,10 +2,10 @@
 //! clients, peers and workers.
 //!
 //! A channel name hashes to a slot like a key, and the replicas of that slot are the channel's *replicas*.
-//! Each node *announces* to them how many subscribers of the channel it has. A published message goes to one
-//! replica of its channel, which forwards it to each node that has subscribers. On such a node, each worker
-//! with subscribers receives the message once, encoded in RESP3, and writes it to the subscribers'
-//! connections.
+//! Each node *announces* to these replicas how many of its clients subscribe to the channel. A published
+//! message goes to one replica of its channel, which forwards it to each node that has subscribers. On such a
+//! node, each worker with subscribers receives the message once, encoded in RESP3, and writes it to the
+//! subscribers' connections. A `handle` identifies one such connection on this node.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -44,8 +44,8 @@ const QUEUED_BYTES_MAX: usize = 64 << 20;
 /// In one iteration of its event loop, a worker delivers about this many bytes to its clients, and then
 /// flushes their sockets.
 const DELIVERY_BYTES_PER_TICK: usize = 1 << 20;
-/// An allowance for the framing and bookkeeping of a message. It is added to the message's length wherever
-/// the message's size is estimated.
+/// The estimated number of bytes for the framing and bookkeeping of a message. It is added to the message's
+/// length wherever the message's size is estimated.
 const MESSAGE_OVERHEAD_BYTES: usize = 256;
 /// The interval at which a waiting publisher checks the queues again.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -110,7 +110,7 @@ impl DeliveryQueues {
     /// the caller must wake the worker.
     fn push(&self, index: usize, delivery: Delivery) -> bool {
         let (Some(queue), bytes) = (self.queues.get(index), delivery.bytes()) else { return false };
-        // Empty queues accept a message of any size.
+        // If all queues are empty, accept even a message that is larger than the limit.
         let before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
         if before > 0 && before + bytes > QUEUED_BYTES_MAX {
             self.bytes.fetch_sub(bytes, Ordering::Relaxed);
@@ -122,8 +122,8 @@ impl DeliveryQueues {
         !std::mem::replace(&mut queue.is_draining, true)
     }
 
-    /// Removes the next batch of deliveries for worker `index`. After an empty batch, the worker stops
-    /// draining until it is woken again.
+    /// Removes and returns the next batch of deliveries for worker `index`. An empty batch tells the worker
+    /// to stop draining its queue until it is woken again.
     fn pop_batch(&self, index: usize) -> Vec<Delivery> {
         let Some(queue) = self.queues.get(index) else { return Vec::new() };
         let (mut batch, mut bytes, queue) = (Vec::new(), 0, &mut *queue.lock());
@@ -167,7 +167,8 @@ pub async fn publish(
     }
 }
 
-/// The number of clients that would receive a message published to `channel`.
+/// The number of clients that would receive a message published to `channel`. If this node has to ask a
+/// replica of the channel, the number excludes pattern subscribers.
 pub async fn receiver_count(
     worker: &Rc<Worker>,
     shared: &SharedState,
@@ -223,8 +224,8 @@ async fn fan_out(
     message: &[u8],
 ) -> u64 {
     // Whatever the message's size, wait for room in the send queues to peers as if it were a large request.
-    // Large requests start to wait at a much shorter queue than small requests do, so publishers cannot fill
-    // a queue to the point where small requests, such as ordinary reads and writes, have to wait.
+    // The queue size at which requests must wait is much lower for large requests than for small ones.
+    // Publishers therefore cannot fill a queue so far that ordinary reads and writes have to wait.
     worker.wait_for_send_capacity(LARGE_REQUEST_BYTES).await;
     let Recipients { clients, nodes, local } = shared.channels.lock().recipients(kind, channel);
     queue_for_local_subscribers(worker, shared, local, (kind, channel), message);
@@ -358,14 +359,15 @@ fn encode_for_client(
     out.into()
 }
 
-/// The confirmation of a subscribe or unsubscribe `event` for one channel or pattern.
+/// The reply that confirms an `event`, such as `subscribe` or `unsubscribe`, for the channel or pattern
+/// `name`. `subscriptions` is the number of subscriptions that the client has afterward.
 pub fn subscription_reply(event: &str, name: Option<&[u8]>, subscriptions: usize) -> Reply {
     Reply::Push(vec![Reply::bulk(event), name.map_or(Reply::Null, Reply::bulk), Reply::count(subscriptions)])
 }
 
-/// Announces that the number of this worker's subscribers of the channel or pattern `name` has changed by
-/// `change`. The announcement goes to the channel's replicas or, for a pattern, to all peers. Returns the
-/// nodes to which it was addressed.
+/// Announces a change in how many of this worker's clients subscribe to the channel or pattern `name`.
+/// `change` is the difference from the previous number. The announcement goes to the channel's replicas or,
+/// for a pattern, to all peers. Returns those nodes.
 pub fn announce_subscription_change(
     tick: &mut Tick<'_>,
     shared: &SharedState,

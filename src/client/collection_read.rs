@@ -19,8 +19,8 @@ use crate::client::render::{ReplyShape, write_collection_reply};
 use crate::client::session::{Dispatch, Session};
 use crate::worker::Tick;
 
-/// A command that is waiting for its record, with the database and consistency levels that the session had
-/// when the command started.
+/// A command that is waiting for the record of its key. It keeps the database number and consistency levels
+/// that the session had when the command started.
 pub struct CollectionRead {
     /// The command's position in the connection's pipeline.
     sequence: u32,
@@ -80,7 +80,8 @@ impl Session {
         }
     }
 
-    /// Runs the command again as an async task, which can wait for a large collection to be loaded from disk.
+    /// Runs the command again as an async task. Unlike the fast path, a task can wait for a large collection
+    /// to be loaded from disk.
     fn run_as_task(
         &self,
         CollectionRead { sequence, db, levels, arguments }: CollectionRead,

@@ -22,19 +22,20 @@ use crate::config::Config;
 use crate::net::{SendProgress, SocketSender, StreamReader, StreamWriter};
 use crate::worker::Worker;
 
-/// How long a connection waits for the node's memory budget before its request is rejected.
+/// How long a connection waits for room in the node's memory budget before its incoming request is rejected.
 const MEMORY_WAIT_MAX: Duration = Duration::from_secs(5);
 /// The interval at which a waiting connection checks the budget again.
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A client connection of this worker.
 pub struct Connection {
-    /// Its index in the worker's connection table.
+    /// The connection's index in the worker's connection table.
     pub index: u32,
     pub session: RefCell<Session>,
-    /// Whether it is on the worker's list of connections to flush.
+    /// Whether the connection is on the worker's list of connections that have output to flush.
     pub dirty: Cell<bool>,
-    /// Whether it is on the worker's list of connections that wait for capacity in the queues to peers.
+    /// Whether the connection is on the worker's list of connections whose next request is waiting for room
+    /// in the send queues to peers.
     pub is_waiting_for_peers: Cell<bool>,
     sender: SocketSender,
     reader_wakeup: Notify,
@@ -66,14 +67,14 @@ impl Connection {
         self.reader_wakeup.notify_one();
     }
 
-    /// Whether the client has closed its side of the connection, or this node has.
+    /// Whether either the client or this node has closed its side of the connection.
     pub fn has_disconnected(&self) -> bool {
         self.is_closed() || self.session.borrow().has_input_ended()
     }
 
     /// Makes the read task keep reading from the socket for as long as the caller holds the returned value,
-    /// even if the requests that it reads cannot start yet. That is necessary because only a read reveals
-    /// that the client has disconnected.
+    /// even if the requests that arrive cannot start yet. That is necessary because only a read reveals that
+    /// the client has disconnected.
     pub fn watch_for_disconnect(&self) -> Rc<()> {
         self.wake_reader();
         Rc::clone(&self.session.borrow().disconnect_watchers)
@@ -129,8 +130,8 @@ impl Connection {
         }
     }
 
-    /// Whether the last send left output behind, so that the connection is waiting for its socket to become
-    /// writable.
+    /// Whether the last send left output behind, in which case the connection is waiting for its socket to
+    /// become writable.
     pub fn is_socket_full(&self) -> bool {
         self.sender.is_blocked.get() && !self.is_closed()
     }
@@ -202,9 +203,9 @@ pub async fn serve(worker: Rc<Worker>, connection: Rc<Connection>, mut reader: S
             continue;
         }
         if !wait_for_memory(&worker, &connection).await {
-            // If the client's earlier requests are still waiting to start, the client may be blocked in
-            // sending more, and would never read the out-of-memory error. Close the connection at once in
-            // that case.
+            // The request is rejected with an out-of-memory error. But if the client's earlier requests are
+            // still waiting to start, the client may be stuck in a write to its socket, trying to send more
+            // requests, and would then never read that error. Close the connection at once in that case.
             if connection.session.borrow().is_waiting() {
                 connection.close();
             }
@@ -228,8 +229,9 @@ pub async fn serve(worker: Rc<Worker>, connection: Rc<Connection>, mut reader: S
     connections.remove(&worker, &connection);
 }
 
-/// Reserves buffer space for the next read, applying backpressure while the memory budget is exhausted.
-/// Returns `false` if the connection closes or [`MEMORY_WAIT_MAX`] passes first.
+/// Reserves buffer space for the next read. While the memory budget is exhausted, this function waits and
+/// nothing is read from the socket, which slows the client down. Returns `false` if the connection closes or
+/// [`MEMORY_WAIT_MAX`] passes first.
 async fn wait_for_memory(worker: &Worker, connection: &Connection) -> bool {
     let mut waiting_since = None;
     while connection.session.borrow_mut().reserve_input().is_err() {

@@ -1,8 +1,9 @@
-//! A worker's table of connections. When a connection starts an operation on the coordinator, it tags the
-//! operation with its own index in this table and the sequence number of the command. The tag routes the
-//! operation's outcome back to that command.
+//! A worker's table of connections. When a connection asks the worker's coordinator to start an operation,
+//! such as a read or a write, it attaches a *tag* to the operation. The tag consists of the connection's
+//! index in this table and the command's sequence number on that connection. The coordinator returns the tag
+//! with the operation's result (its *outcome*), which is how the result finds its way back to the command.
 //!
-//! An outcome may arrive after its connection has closed and another one has reused the index. The new
+//! An outcome may arrive after its connection has closed and another connection has reused the index. The new
 //! connection therefore continues the sequence numbers of the old one, so that a late outcome never matches a
 //! command of the new connection.
 
@@ -10,8 +11,8 @@ use std::rc::Rc;
 
 use slab::Slab;
 
-/// Connections (of type `T`) by index. For each index, the table also stores the sequence number at which the
-/// next connection with that index starts.
+/// Connections (of type `T`) by index. For each index, the table also stores the sequence number that the
+/// next connection with that index will use for its first command.
 pub struct ConnectionTable<T> {
     entries: Slab<Rc<T>>,
     first_sequences: Vec<u32>,
@@ -62,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_index_is_freed_only_by_its_current_entry() {
+    fn removing_an_entry_again_does_not_remove_the_entry_that_has_reused_its_index() {
         let mut table = ConnectionTable::default();
         let first = table.add(|index, _| (index, "first"));
         table.remove(0, &first, 7);

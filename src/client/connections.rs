@@ -1,5 +1,5 @@
-//! The client connections of one worker, and the lists of those that have output to flush or a waiting
-//! request to resume.
+//! The client connections of one worker. The worker also keeps lists of the connections that need attention:
+//! those that have output to flush, and those that have a waiting request to resume.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -45,7 +45,7 @@ use crate::worker::{Tick, Worker};
 pub struct Connections {
     /// The state shared with the connections of other workers.
     pub shared: Arc<SharedState>,
-    /// This worker's share of the statistics.
+    /// The counters in which this worker records its contribution to the node's statistics.
     pub metrics: WorkerMetrics,
     table: RefCell<ConnectionTable<Connection>>,
     /// Indexes of the connections that have output to flush.
@@ -57,23 +57,23 @@ pub struct Connections {
     pub transaction_groups: TransactionGroups,
     /// The Lua interpreters that run scripts.
     pub interpreters: Interpreters,
-    /// The libraries of `FUNCTION LOAD`, as this worker last read them.
+    /// This worker's cached copy of the function libraries that clients have loaded with `FUNCTION LOAD`.
     pub libraries: RefCell<Rc<Libraries>>,
     /// Rate-limits the warning about HTTP requests on the RESP port.
     pub http_warning_limiter: RefCell<LogLimiter>,
     /// The epoch of the ring at the time when this worker last sent its clients' pub/sub subscriptions to its
     /// peers.
     pub(super) announced_epoch: Cell<u64>,
-    /// The peers to which this worker has sent all its subscriptions again, and which have not yet confirmed
-    /// that they have applied them.
+    /// The peers to which this worker has resent the full list of its clients' subscriptions, and which have
+    /// not yet confirmed that they have applied that list.
     pub(super) unconfirmed_peers: RefCell<BTreeSet<NodeId>>,
-    /// Indexes of the connections whose next request waits for capacity in the queues to peers, in FIFO
+    /// Indexes of the connections whose next request is waiting for room in the send queues to peers, in FIFO
     /// order.
     waiting_for_peers: RefCell<Vec<u32>>,
 }
 
 impl Connections {
-    /// Creates an empty set of connections for the worker with index `worker`.
+    /// Creates an empty set of connections for the worker whose index is `worker`.
     pub fn new(worker: usize, shared: Arc<SharedState>) -> Rc<Connections> {
         Rc::new(Connections {
             metrics: shared.metrics.worker(worker),
@@ -113,7 +113,8 @@ impl Connections {
         worker.end_tick_if_full();
     }
 
-    /// Like [`Connections::process_requests`], for a caller that is already inside an event-loop iteration.
+    /// Like [`Connections::process_requests`], for a caller that already has a [`Tick`], which gives
+    /// exclusive access to the worker's coordinator.
     fn process_requests_in_tick(&self, tick: &mut Tick<'_>, connection: &Connection) {
         let mut session = connection.session.borrow_mut();
         session.process_requests(tick);
@@ -151,7 +152,8 @@ impl Connections {
     }
 
     /// Schedules the connection at `index` to process requests again before the event-loop iteration ends.
-    /// Outside an iteration, the caller must also call [`Worker::schedule_tick_end`].
+    /// That happens in the final phase of the iteration (the *tick end*). If that phase may not have been
+    /// scheduled yet, the caller must also call [`Worker::schedule_tick_end`].
     pub fn resume_later(&self, index: u32) {
         self.resumable.borrow_mut().push(index);
     }
@@ -162,10 +164,10 @@ impl Connections {
         }
     }
 
-    /// Schedules a flush of the invalidations that were just added to the output of `connection`, or closes
-    /// the connection if its unread output exceeds the memory budget. Delaying or dropping an invalidation
-    /// would leave a stale entry in the client's cache. Closing is safe, because a client discards its cache
-    /// when its connection closes.
+    /// Schedules a flush of the invalidation messages (for client-side caching) that were just added to the
+    /// output of `connection`. If the output that the client has not read exceeds the memory budget, closes
+    /// the connection instead, because delaying or dropping an invalidation would leave a stale entry in the
+    /// client's cache. Closing is safe, because a client discards its cache when its connection closes.
     fn flush_invalidations(&self, connection: &Connection, session: &mut Session) {
         if session.pipeline.is_over_budget() {
             tracing::warn!(
@@ -225,7 +227,8 @@ impl Connections {
         self.mark_dirty(&connection);
     }
 
-    /// Removes a closed connection. The outcomes of its commands that are still in flight are discarded.
+    /// Removes a closed connection. If any of its commands are still in flight, their results will be
+    /// discarded.
     pub fn remove(&self, worker: &Rc<Worker>, connection: &Connection) {
         let session = connection.session.borrow();
         let handle = tracking::client_handle(worker.index, connection.index, session.settings.id);
@@ -291,7 +294,8 @@ impl Clients for Connections {
                 && !session.entry.is_blocked()
                 && !session.settings.is_subscriber_or_monitor()
             {
-                // A client that has deleted its own user still receives the reply.
+                // Let the commands in flight finish before closing, so that a client that has deleted its own
+                // user still receives the reply to its `ACL DELUSER`.
                 session.start_closing();
             } else {
                 self.shared.clients.remove(session.settings.id);
@@ -468,10 +472,10 @@ impl Clients for Connections {
     }
 
     fn are_busy(&self) -> bool {
-        let is_waiting = |connection: &Rc<Connection>| {
+        let is_busy = |connection: &Rc<Connection>| {
             !connection.is_closed() && connection.session.borrow().pipeline.in_flight() > 0
         };
-        self.http.requests_in_flight.get() > 0 || self.all().iter().any(is_waiting)
+        self.http.requests_in_flight.get() > 0 || self.all().iter().any(is_busy)
     }
 
     fn close(&self) {

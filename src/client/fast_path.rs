@@ -17,8 +17,8 @@ use crate::client::table::Command;
 use crate::worker::Tick;
 use crate::worker::shell::LocalReadResult;
 
-/// A session's next request. A fast-path handler either starts it, or returns `Dispatch::Blocked` if it must
-/// wait for earlier commands of the connection.
+/// A session's next request. A fast-path handler starts the request, or returns `Dispatch::Blocked` if the
+/// request must wait for earlier commands of the connection.
 pub struct FastPathRequest<'r, 't> {
     pub session: &'r mut Session,
     pub command: &'static Command,
@@ -111,8 +111,8 @@ impl FastPathRequest<'_, '_> {
     }
 }
 
-/// The optional expiry of a SET that is a blind write. The outer `None` means that the SET must read the key
-/// first, or is malformed.
+/// If the SET in `args` is a blind write, returns `Some` with its expiry time, or `Some(None)` if it sets no
+/// expiry. Returns `None` if the SET must read the key first, or is malformed.
 fn blind_set_expiry(args: Args<'_>, now: UnixMillis) -> Option<Option<UnixMillis>> {
     if args.len() == 3 {
         return Some(None);

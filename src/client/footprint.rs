@@ -1,5 +1,5 @@
-//! Memory accounting for commands and transactions, against the node's
-//! [budget](super::shared::SharedState::request_memory).
+//! Counts the memory that commands and transactions use against the node's [memory
+//! budget](super::shared::SharedState::request_memory).
 //!
 //! Some commands, such as `MGET` or `KEYS`, can need far more memory than the size of their request suggests.
 //! Such a command counts its memory in a [`Footprint`] while it builds its result. `docs/limits.md` states
@@ -12,15 +12,17 @@ use gyre_storage::{KeyRef, Record};
 
 use crate::client::commands::{CommandContext, CommandError};
 
-/// The error of a request that does not fit in the budget.
+/// The error reply for a request that does not fit in the budget.
 pub const OUT_OF_MEMORY: &str = "OOM the request needs more memory than the node has left for requests in progress, and \
                                  nothing was written: split it, retry later, or raise 'memory'";
 
-/// The memory that is counted for each key that is read, in addition to the key's name and record.
+/// The fixed overhead that is counted for each key that is read, in addition to the size of the key's name
+/// and record.
 const READ_ENTRY_BYTES: usize = 256;
 /// Each byte of a key name beyond this length is charged an extra [`LONG_NAME_COST_FACTOR`] bytes. The reason
 /// is that a commit copies the name many times: into messages, intents, rows, RocksDB index blocks and hints.
-/// All of those copies are made on the event loop, which is not the case for a long value.
+/// All of those copies are made on the worker's event loop, where they delay other clients. A long value is
+/// not copied in that way, so it needs no extra charge.
 const SHORT_NAME_BYTES_MAX: usize = 1 << 10;
 const LONG_NAME_COST_FACTOR: usize = 32;
 
@@ -30,13 +32,15 @@ pub struct Footprint(RefCell<Usage>);
 
 #[derive(Default)]
 struct Usage {
-    /// The share of the budget that is held. It is created only once the charge exceeds [`UNCOUNTED_BYTES`],
-    /// so that small requests never access the budget, which all threads share.
+    /// The share of the budget that the command or transaction holds. It is `None` until
+    /// [`Usage::charged_bytes`] exceeds [`UNCOUNTED_BYTES`], so that small requests do not contend for the
+    /// budget, which all threads share.
     reservation: Option<Reservation>,
     /// The size of the keys and records that were read, excluding the records in `cached_bytes`.
     read_bytes: usize,
-    /// The size of the collections that were read and presumably share their memory with the row cache. They
-    /// are not charged to the budget.
+    /// The size of the collections that were read and are assumed to share their memory with the row cache,
+    /// because this node is one of their replicas. They are not charged to the budget. This size never
+    /// exceeds `row-cache-size`: a collection that does not fit is counted in `read_bytes` instead.
     cached_bytes: usize,
     /// The total size of the values that were produced: replies, writes and published messages.
     produced_bytes: usize,
@@ -63,13 +67,13 @@ impl Footprint {
     }
 
     /// The footprint for expanding `source_bytes` of stored data into a value of `value_bytes`, as happens
-    /// with a compressed payload or with a sparse string (one whose runs of zeros are not stored). The added
-    /// bytes always count twice, although [`Usage::charged_bytes`] normally counts the largest value only
-    /// once. That discount does not apply here, because a small request must not be able to allocate so much
-    /// memory.
+    /// with a compressed payload or with a sparse string (one whose runs of zeros are not stored). The bytes
+    /// by which the data grows are charged twice, like most produced values (see [`Usage::charged_bytes`]).
+    /// The exception for the largest value, which is charged only once, does not apply to them, because it
+    /// would let a tiny request on a tiny stored value allocate nearly the whole budget.
     ///
     /// # Errors
-    /// As [`Footprint::add_value`].
+    /// The same as for [`Footprint::add_value`].
     pub fn of_expansion(
         cx: &CommandContext,
         value_bytes: usize,
@@ -80,8 +84,8 @@ impl Footprint {
         Ok(footprint)
     }
 
-    /// Stops counting dropped values with a total size of `bytes`. The memory that was reserved for them
-    /// stays reserved, for values that are added later.
+    /// Stops counting values that the caller has dropped. `bytes` is their total size. The memory that was
+    /// reserved for them stays reserved, for values that are added later.
     pub fn remove_values(&self, bytes: usize) {
         let usage = &mut *self.0.borrow_mut();
         usage.produced_bytes = usage.produced_bytes.saturating_sub(bytes);
@@ -90,7 +94,7 @@ impl Footprint {
     /// Counts `record`, which was read from `key` and stays in memory.
     ///
     /// # Errors
-    /// As [`Footprint::add_value`].
+    /// The same as for [`Footprint::add_value`].
     pub fn add_read(
         &self,
         cx: &CommandContext,
@@ -104,7 +108,8 @@ impl Footprint {
         if is_cached {
             usage.cached_bytes += bytes;
         } else {
-            // Cap the charge, so that a key that is larger than the budget remains usable.
+            // Charge at most three quarters of the budget for one record, so that commands can still read a
+            // key that is larger than the whole budget.
             usage.read_bytes += bytes.min(cx.shared().request_memory.bytes_max() / 4 * 3);
         }
         let long_name_bytes = key.key.len().saturating_sub(SHORT_NAME_BYTES_MAX);
@@ -115,9 +120,10 @@ impl Footprint {
 
 impl Usage {
     /// The number of bytes to reserve from the budget. A produced value counts twice, because it is copied
-    /// when it is sent or committed. Two concessions let a command move a value of `proto-max-bulk-len` bytes
-    /// from one key to another within the budget: the largest produced value counts only once, and the charge
-    /// is the greater of the read total and the produced total, rather than their sum.
+    /// when it is sent or committed. Two rules lower the charge, so that a command that moves a value of
+    /// `proto-max-bulk-len` bytes from one key to another still fits in the budget. First, the largest
+    /// produced value counts only once. Second, the charge is either the total for what was read or the total
+    /// for what was produced, whichever is greater, rather than the sum of the two.
     fn charged_bytes(&self) -> usize {
         let copies = self.produced_bytes.saturating_sub(self.largest_bytes);
         self.read_bytes.max(self.produced_bytes.saturating_add(copies))
@@ -135,8 +141,9 @@ impl Usage {
 }
 
 /// Returns `error`, which reports an exceeded limit, and aborts the transaction of `cx` if there is one.
-/// Redis has no such limits, so its clients do not expect a transaction to continue after one of its writes
-/// has failed for this reason.
+/// Other errors do not abort a transaction. But Redis has no such limits, so applications that were written
+/// for Redis do not expect a transaction to commit some of its writes while another write fails because of a
+/// limit.
 pub fn abort_with_limit_error(cx: &CommandContext, error: CommandError) -> CommandError {
     if let Some(transaction) = cx.transaction() {
         transaction.abort(&error);
@@ -147,7 +154,7 @@ pub fn abort_with_limit_error(cx: &CommandContext, error: CommandError) -> Comma
 /// Grows or shrinks `reservation` to `bytes`.
 ///
 /// # Errors
-/// The budget has too little left. The reservation is unchanged.
+/// Too little memory is left in the budget. The reservation is unchanged.
 pub fn resize(reservation: &mut Reservation, bytes: usize) -> Result<(), BudgetExhausted> {
     reservation.shrink(reservation.bytes().saturating_sub(bytes));
     reservation.grow(bytes - reservation.bytes())

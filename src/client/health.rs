@@ -50,7 +50,7 @@ pub struct Health {
     pub state: HealthState,
     /// The reason for `state`, as a sentence without a final period.
     pub reason: String,
-    /// If stopping one of the cluster's nodes now could leave some key unavailable at QUORUM, the reason why.
+    /// The reason why stopping one of the cluster's nodes now could leave some key unavailable at QUORUM.
     /// `None` if it is safe to stop any one node.
     pub cannot_stop_reason: Option<String>,
     /// How many slots have a quorum, and how many would still have one if another replica failed.
@@ -73,7 +73,8 @@ struct HealthInputs {
     down: Vec<String>,
     /// Addresses of the members whose disk is full.
     full: Vec<String>,
-    /// Addresses of the members that serve no replica reads for some slots until anti-entropy has completed.
+    /// Addresses of the members that have incomplete slots: slots for which they may have lost data, and for
+    /// which they serve no replica reads until anti-entropy has restored that data.
     incomplete: Vec<String>,
 }
 
@@ -136,7 +137,7 @@ fn evaluate(inputs: HealthInputs) -> Health {
             format!("{without_quorum} of {total} slots have no quorum{affected_nodes}"),
         )
     } else if !is_clock_trusted {
-        (HealthState::Starting, "this node is still comparing its clock with its peers".into())
+        (HealthState::Starting, "this node is still comparing its clock with its peers' clocks".into())
     } else if lacks_users {
         (HealthState::Starting, "this node is loading the ACL users from the other nodes".into())
     } else {
@@ -163,9 +164,10 @@ mod tests {
 
     use super::*;
 
-    fn inputs(ok: u32, redundant: u32) -> HealthInputs {
-        let coverage =
-            Coverage { assigned: u32::from(SLOTS), majority: ok, redundant, ..Coverage::default() };
+    /// Inputs in which `majority` slots have a quorum, and `redundant` slots would still have one if another
+    /// replica failed.
+    fn inputs(majority: u32, redundant: u32) -> HealthInputs {
+        let coverage = Coverage { assigned: u32::from(SLOTS), majority, redundant, ..Coverage::default() };
         HealthInputs { is_clock_trusted: true, coverage, ..HealthInputs::default() }
     }
 
@@ -183,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_down_node_is_reported_and_no_other_node_may_stop() {
+    fn no_node_is_safe_to_stop_while_a_member_is_down_or_has_incomplete_slots() {
         let total = u32::from(SLOTS);
         let health = evaluate(HealthInputs { down: vec!["a:1".into()], ..inputs(total, 0) });
         assert_eq!(
@@ -198,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn local_problems_are_reported_before_slot_coverage() {
+    fn a_failed_store_an_unfinished_bootstrap_and_an_unchecked_clock_each_have_their_own_state() {
         let health = evaluate(HealthInputs { store_failure: Some("no space".into()), ..inputs(0, 0) });
         assert!(health.state == HealthState::Failed && health.reason.ends_with("no space"));
         let health = evaluate(HealthInputs {

@@ -1,11 +1,11 @@
 //! Client connections: from request bytes to replies.
 //!
-//! A [`connection`] reads its socket and drives its [`session`], which parses requests and looks each up in
-//! the command [`table`]. The table names the handler, which is either a function in [`commands`] or a *fast
-//! path* that starts the command without spawning a task. There are fast paths for strings ([`fast_path`]),
-//! for writes to a collection ([`batch`]) and for reads of a collection ([`collection_read`]). The
-//! [`pipeline`] keeps the replies in order until the connection sends them at the end of the event-loop
-//! iteration. [`http`] serves HTTP clients.
+//! A [`connection`] reads its socket and drives its [`session`], which parses requests and looks up each
+//! command in the command [`table`]. The table names the handler, which is either a function in [`commands`]
+//! or a *fast path* that starts the command without spawning a task. There are fast paths for strings
+//! ([`fast_path`]), for writes to a collection ([`batch`], which combines pipelined writes to the same key)
+//! and for reads of a collection ([`collection_read`]). The [`pipeline`] keeps the replies in order until the
+//! connection sends them at the end of the event-loop iteration. [`http`] serves HTTP clients.
 
 pub mod channels;
 pub mod connection;

@@ -1,8 +1,10 @@
-//! Keyspace notifications. The node that executes a command publishes its events.
+//! Keyspace notifications. The events that a command causes are published by the node that executes the
+//! command.
 //!
 //! Events are derived by reading each key before and after the command, so they describe actual changes,
-//! whatever the command's reply. If two commands change a key concurrently, each may also report the other's
-//! change. The `expired` event of a key is published by the key's primary.
+//! whatever the command's reply. If two commands change a key concurrently, the events of each command may
+//! also reflect the change that the other command made. The `expired` event of a key is published by the
+//! key's primary.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -25,18 +27,19 @@ use crate::config::KeyEvents;
 use crate::worker::Worker;
 use crate::worker::tick::blocking;
 
-/// The interval at which the store's index of expiry times is polled. It is short enough to find an expired
-/// key before the expiry sweeper removes it.
+/// The interval at which the store's index of expiry times is polled for keys that have just expired. It is
+/// short enough to find an expired key before the expiry sweeper removes it.
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The interval at which to check whether polling has become necessary, while neither keyspace notifications
-/// nor client-side caching need to learn of expired keys.
+/// The index of expiry times is not polled while neither keyspace notifications nor client-side caching needs
+/// to know about expired keys. During that time, the node checks at this interval whether polling has become
+/// necessary.
 const EXPIRY_POLL_INTERVAL_IDLE: Duration = Duration::from_secs(1);
 /// The event for a new consumer in a stream's consumer group.
 const CREATE_CONSUMER_EVENT: &str = "xgroup-createconsumer";
 /// The maximum number of expiry index entries that are read at a time.
 const EXPIRED_BATCH_MAX: usize = 1_000;
 
-/// A key that a command may change.
+/// A key that a command may change, and the event to publish if it does.
 #[derive(Debug, PartialEq, Eq)]
 pub struct WrittenKey {
     db: u8,
@@ -207,8 +210,8 @@ async fn publish_event(worker: &Rc<Worker>, shared: &Arc<SharedState>, channel: 
 }
 
 /// Polls for expired keys for as long as the node runs, and publishes their `expired` events. Also adds the
-/// keys to the store's change log (its list of recently changed keys), so that clients that have cached them
-/// receive invalidations.
+/// expired keys to the store's change log (its list of recently changed keys), so that clients that have
+/// those keys in their client-side caches receive invalidations.
 pub async fn notify_expired(worker: Rc<Worker>, shared: Arc<SharedState>) {
     let mut checked_until = worker.now().wall;
     loop {
@@ -256,8 +259,9 @@ pub fn notify_evicted(worker: &Rc<Worker>, shared: &Arc<SharedState>, db: u8, ke
 /// Keys, each with its database.
 type KeySet = BTreeSet<(u8, Vec<u8>)>;
 
-/// The next keys after `cursor` that have expired by `now`, and the cursor to continue from if there may be
-/// more.
+/// Reads the next batch of entries after `cursor` from the store's index of expiry times. Returns the keys
+/// among them that have expired by `now` and, if there may be more such keys, the cursor from which to
+/// continue.
 fn expired_keys(
     store: &Store,
     cursor: ExpiryCursor,
@@ -311,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_name_their_keys_and_events_as_redis_does() {
+    fn each_command_has_the_same_written_keys_and_event_names_as_in_redis() {
         for (line, expected) in [
             ("SET a 1", &[(3, "a", '$', "set")][..]),
             ("MSET a 1 b 2", &[(3, "a", '$', "set"), (3, "b", '$', "set")]),
@@ -345,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn events_follow_from_the_record_before_and_after() {
+    fn events_are_derived_from_the_records_before_and_after_the_command() {
         let (none, one, other) = (Record::ABSENT, record(1, Some(b"1"), None), record(2, Some(b"2"), None));
         let (deleted, expiring) = (record(3, None, None), record(4, Some(b"1"), Some(900)));
         let events = |class, event: &str, before: &Record, after: &Record| -> String {
@@ -372,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_expires_once_and_not_if_it_was_written_since() {
+    fn an_expired_key_is_reported_once_and_an_overwritten_or_deleted_key_is_not_reported() {
         let store = Store::in_memory();
         let write = |key: &[u8], clock, value: Option<&'static [u8]>, expiry: Option<u64>| {
             let body = value.map_or(Body::Tombstone, Body::Value);

@@ -2,9 +2,9 @@
 //!
 //! A connection may have many commands in flight, as long as the client cannot observe the concurrency:
 //! commands on the same key wait for each other unless their order cannot matter
-//! ([`Access::may_overlap_with`]), and a command that names several keys or no key runs alone on its
-//! connection. Pipelined commands therefore run in parallel across the cluster, but behave as if a single
-//! server had run them in order.
+//! ([`Access::may_overlap_with`]), and a command that names several keys or no key runs only while no other
+//! command of its connection is in flight. Pipelined commands therefore run in parallel across the cluster,
+//! but behave as if a single server had run them in order.
 
 use std::collections::VecDeque;
 
@@ -19,15 +19,18 @@ use crate::client::table::Command;
 
 /// The maximum number of commands in flight on one connection.
 pub const IN_FLIGHT_MAX: usize = 256;
-/// No further command starts while the unsent replies and the expected replies of the commands in flight
-/// together have at least this size. If a client sends all its requests before it reads any reply, the node
-/// therefore buffers the requests, but not all of their replies.
+/// The limit on a connection's reply memory: the size of its unsent replies, plus the expected size of the
+/// replies to its commands in flight. No further command starts while the limit is reached. So if a client
+/// sends all its requests before it reads any reply, the node buffers the requests that cannot start yet,
+/// rather than executing them all and buffering their replies.
 const REPLY_BYTES_MAX: usize = 4 << 20;
-/// A reply of unknown size is expected to be as large as recent ones, but at least this large.
+/// The minimum estimate for a reply whose size is not known yet. Above this minimum, the estimate follows the
+/// sizes of the connection's recent replies.
 const EXPECTED_BYTES_MIN: usize = 64 << 10;
-/// The minimum expected size of a reply whose value must be read from disk. It is higher than for other
-/// replies, because long strings are read from disk. Together with [`REPLY_BYTES_MAX`], it limits a
-/// connection to as many concurrent disk reads as its worker has threads for disk reads.
+/// The minimum expected size of a reply whose value must be read from disk. This minimum is higher than for
+/// other replies, because a value that is not served from memory may be a long string. [`REPLY_BYTES_MAX`]
+/// divided by this size is 16, so a connection has at most 16 disk reads in flight. That is the number of
+/// threads that a worker has for disk reads.
 const EXPECTED_DISK_READ_BYTES_MIN: usize = 256 << 10;
 /// The expected reply size on a new connection.
 const INITIAL_EXPECTED_BYTES: usize = 1 << 20;
@@ -46,10 +49,11 @@ const REPLY_TOO_LARGE: &str = "OOM the reply needs more memory than the node has
 const REPLY_DROPPED: &str = "ERR the command was executed, but its reply was dropped: it needs more memory than the node \
                              has left for requests in progress";
 
-/// Once an output buffer has reached this size, further replies go to a new buffer.
+/// Once the last output buffer (see [`Pipeline::tail`]) has reached this size, further replies go to a new
+/// buffer.
 const TAIL_BYTES_MAX: usize = 16 << 20;
-/// Pub/sub messages of at least this size are kept in memory once for all subscribers. Shorter ones are
-/// copied to each subscriber's output buffer.
+/// If a pub/sub message has at least this size, all subscribers share one copy of it in memory. A shorter
+/// message is copied to each subscriber's output buffer.
 const SHARED_BYTES_MIN: usize = 16 << 10;
 /// A long string is copied to the output buffer in chunks of this size.
 const OUTPUT_CHUNK_BYTES: usize = 512 << 10;
@@ -67,10 +71,11 @@ pub enum Access {
     /// Increments the key. The key's primary executes increments in the order in which they arrive.
     Add,
     /// Any other read-modify-write. No other command of the connection runs on that key at the same time,
-    /// because a later, shorter request could overtake this one on the way to the primary.
+    /// because a later request that is smaller could overtake this one on the way to the primary, and be
+    /// executed first.
     Rmw,
     /// Accesses several keys, no key, or all keys. It starts only after all earlier commands of the
-    /// connection have completed, and all later ones wait for it.
+    /// connection have completed, and all later commands wait until it has completed.
     Barrier,
 }
 
@@ -93,8 +98,8 @@ impl Access {
     }
 }
 
-/// The place of one command in the order of replies (unrelated to hash slots). The command is either in
-/// flight, or its reply is waiting for earlier commands to complete.
+/// The place of one command in the order of replies (a reply slot is unrelated to hash slots). Either the
+/// command is in flight, or its reply is waiting for earlier commands to complete.
 struct ReplySlot {
     /// `None` once the command has completed.
     pending: Option<PendingCommand>,
@@ -109,12 +114,12 @@ pub struct PendingCommand {
     /// The [`gyre_storage::KeyRef::hash64`] of the command's key; 0 for [`Access::Barrier`].
     pub key_hash: u64,
     pub access: Access,
-    /// The protocol version of its reply.
+    /// The RESP version in which the reply is to be encoded.
     pub resp: Resp,
     pub shape: ReplyShape,
     /// The command, for the metrics.
     pub command: &'static Command,
-    /// Its start time, in monotonic microseconds.
+    /// The command's start time, in monotonic microseconds.
     pub started_us: u64,
     /// Whether the reply is not to be sent, because of `CLIENT REPLY OFF` or `CLIENT REPLY SKIP`.
     pub is_suppressed: bool,
@@ -125,8 +130,9 @@ pub struct Pipeline {
     /// The output buffer: the next reply bytes to send.
     pub out: Vec<u8>,
     /// The output that follows `out`. Each entry is a pair of a long string and a buffer with the replies
-    /// that follow that string. The string may share its memory with a record or with other subscribers, and
-    /// is copied to `out` only just before it is sent.
+    /// that follow that string. The string is a stored value, a pub/sub message or a large reply. It may
+    /// share its memory with a record or with the output of other subscribers, and is copied to `out` only
+    /// just before it is sent.
     shared_chunks: VecDeque<(Bytes, Vec<u8>)>,
     reply_slots: VecDeque<ReplySlot>,
     /// The sequence number of the first entry in `reply_slots`.
@@ -138,8 +144,8 @@ pub struct Pipeline {
     expected_bytes: usize,
     /// The share of the node's memory budget that the replies hold.
     memory: Reservation,
-    /// Whether the last attempt to reserve memory from the budget has failed. It is cleared at the latest
-    /// when the client has read all output.
+    /// Whether the last attempt to reserve memory from the budget has failed. This flag is cleared at the
+    /// latest when the client has read all output.
     is_over_budget: bool,
 }
 
@@ -179,7 +185,8 @@ impl Pipeline {
         self.out.len() + shared_bytes
     }
 
-    /// Reserves memory for the buffered replies and `bytes` more. Returns whether they fit in the budget.
+    /// Reserves memory for the replies that are already buffered, plus an additional `bytes`. Returns whether
+    /// the total fits in the budget.
     fn reserve(&mut self, bytes: usize) -> bool {
         let out_of_order_bytes: usize = self.reply_slots.iter().map(|slot| slot.reply.len()).sum();
         let buffered_bytes = self.unsent_bytes() + out_of_order_bytes + bytes;
@@ -196,14 +203,17 @@ impl Pipeline {
         }
     }
 
-    /// Returns the memory of sent replies to the budget. A buffer is freed only once all of it is sent.
+    /// Returns the memory of sent replies to the budget. This happens only once all output has been sent,
+    /// because a buffer that is partly sent still occupies all of its memory.
     pub fn release_memory(&mut self) {
         if (self.holds_memory() || self.is_over_budget) && self.unsent_bytes() == 0 {
             self.reserve(0);
         }
     }
 
-    /// Whether the client's unread output exceeds what the budget can cover.
+    /// Whether the output that the client has not read yet needs more memory than could be reserved from the
+    /// budget. This is stricter than the field of the same name, which says only that the last reservation
+    /// failed.
     pub fn is_over_budget(&self) -> bool {
         self.is_over_budget && self.unsent_bytes() > self.memory.bytes() + UNCOUNTED_OUTPUT_BYTES
     }
@@ -323,7 +333,8 @@ impl Pipeline {
         self.complete_with(sequence, |out, resp, shape| render(outcome, shape, resp, now_wall_ms, out))
     }
 
-    /// Like [`Pipeline::complete`], with the reply that `write` appends.
+    /// Like [`Pipeline::complete`], but the reply is produced by `write`, which appends it to the buffer that
+    /// it is given.
     pub fn complete_with(
         &mut self,
         sequence: u32,
@@ -334,7 +345,8 @@ impl Pipeline {
         let PendingCommand { resp, shape, command, started_us, is_suppressed, .. } = slot.pending.take()?;
         self.in_flight -= 1;
         self.reply_slot_bytes -= slot.bytes;
-        // The oldest command's reply is written directly after the output that is ready to be sent.
+        // The reply of the oldest command is next in order, so it is appended directly to the output. The
+        // reply of any other command goes into a buffer of its own, where it waits for the earlier replies.
         let mut out = if index == 0 { std::mem::take(self.tail()) } else { Vec::new() };
         let before = out.len();
         if !is_suppressed {
@@ -371,14 +383,15 @@ impl Pipeline {
         }
         let mut reply = Vec::new();
         write(&mut reply);
-        // `IN_FLIGHT_MAX` does not limit the number of these replies, so count the size of the `ReplySlot`
-        // too. Otherwise a huge number of tiny replies could pile up.
+        // `IN_FLIGHT_MAX` does not limit the number of immediate replies, so count the size of the
+        // `ReplySlot` as well as the size of the reply. Otherwise a huge number of tiny replies could pile
+        // up.
         let bytes = reply.len() + size_of::<ReplySlot>();
         self.reply_slot_bytes += bytes;
         self.reply_slots.push_back(ReplySlot { pending: None, bytes, reply });
     }
 
-    /// Whether the reply of command `sequence` is still to be written.
+    /// Whether the reply of the command with the number `sequence` has yet to be appended to the output.
     pub fn is_reply_pending(&self, sequence: u32) -> bool {
         (sequence.wrapping_sub(self.head_sequence) as usize) < self.reply_slots.len()
     }

@@ -32,12 +32,12 @@ pub struct ClientEntry {
     pub settings: Mutex<SessionSettings>,
     /// The [index](crate::client::table::Command::index) of the client's last command in the command table.
     pub last_command: AtomicUsize,
-    /// The connection's worker updates these sizes once a second rather than after each command, which would
-    /// slow down the commands.
+    /// The sizes of the connection's buffers. The connection's worker updates them once a second rather than
+    /// after each command, because updating them that often would slow down the commands.
     pub buffers: Mutex<BufferSizes>,
     mailbox: Mailbox,
-    /// Locates the connection on this node: it combines the index of the worker, the connection's index in
-    /// that worker's table, and `id`.
+    /// The value by which other workers locate the connection on this node. It combines the index of the
+    /// worker, the connection's index in that worker's table, and `id`.
     handle: OnceLock<ClientId>,
     killed: AtomicBool,
     /// Unblocks the connection's blocking command, if it has one.
@@ -47,14 +47,16 @@ pub struct ClientEntry {
 /// The buffer sizes of a connection, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BufferSizes {
-    /// Received bytes that have not been processed yet. `input_free_bytes` is the rest of that buffer.
+    /// The bytes in the input buffer: those that have been received but not processed yet.
     pub input_bytes: usize,
+    /// The unused capacity of the input buffer.
     pub input_free_bytes: usize,
     /// The capacity of the output buffer.
     pub output_bytes: usize,
     /// Reply bytes that have not been sent, in the output buffer or queued after it.
     pub unsent_bytes: usize,
-    /// The memory of all buffers, without double counting.
+    /// The total memory of the input buffer, the output buffer and the replies that are queued after the
+    /// output buffer.
     pub total_bytes: usize,
 }
 
@@ -69,7 +71,8 @@ pub enum UnblockReason {
 
 impl ClientEntry {
     /// Creates an entry. [`ClientRegistry::insert`] calls this for each accepted connection. A command that
-    /// has no connection on this node gets a placeholder entry, which is not registered.
+    /// runs without a RESP connection on this node, such as one that was forwarded from another node, gets a
+    /// placeholder entry, which is not added to the registry.
     pub fn new(settings: SessionSettings, accepted: AcceptedConnection) -> ClientEntry {
         let AcceptedConnection { address, local_address, descriptor, mailbox, now } = accepted;
         ClientEntry {
@@ -127,7 +130,7 @@ impl ClientEntry {
         self.handle.get().copied()
     }
 
-    /// Asks the connection's worker to close it.
+    /// Asks the connection's worker to close the connection.
     pub fn kill(&self) {
         if !self.killed.swap(true, Ordering::AcqRel) {
             let id = self.id;

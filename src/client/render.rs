@@ -1,4 +1,5 @@
-//! Converts an operation's outcome to reply bytes, for commands on the fast path.
+//! Converts the outcome of a read or write, as the coordinator reports it, to reply bytes. This is used for
+//! commands on the [fast path](super::fast_path), which run without a task of their own.
 
 use bytes::Bytes;
 use gyre_cluster::outcome::Outcome;
@@ -9,7 +10,7 @@ use gyre_storage::{PART_BYTES, Record, UnixMillis, ValueView};
 
 use crate::client::commands::{CommandError, collections};
 
-/// The kind of reply that a command expects, which determines how its outcome is converted to RESP.
+/// The kind of reply that a command returns, which determines how the command's outcome is converted to RESP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplyShape {
     /// `+OK`.
@@ -32,8 +33,8 @@ impl ReplyShape {
     }
 }
 
-/// If `outcome` is a record with a string of more than [`PART_BYTES`], returns that string without copying
-/// it.
+/// If `outcome` is a record with a string of more than [`PART_BYTES`] (1 MiB, the size above which a string
+/// is stored in several pieces), returns that string without copying it.
 pub fn long_string(outcome: &Outcome, now_wall_ms: u64) -> Option<Bytes> {
     let Outcome::Record(record) = outcome else { return None };
     match record.view(UnixMillis(now_wall_ms)) {
@@ -45,7 +46,8 @@ pub fn long_string(outcome: &Outcome, now_wall_ms: u64) -> Option<Bytes> {
 }
 
 /// Exposes the string in a record as bytes, so that a [`Bytes`] can own the record. The second field is the
-/// time at which the record was read. It is fixed, so that the string cannot expire while it is being sent.
+/// time at which the record was read. The string's expiry is always checked against that time instead of the
+/// current time, so that the string cannot expire while it is being sent.
 struct LongString(Record, UnixMillis);
 
 impl AsRef<[u8]> for LongString {
@@ -87,8 +89,8 @@ pub fn render(outcome: &Outcome, shape: ReplyShape, resp: Resp, now_wall_ms: u64
     }
 }
 
-/// Writes `reply` in RESP. The bytes are the same as from converting it with [`collections::reply`] and
-/// writing the result, but no intermediate `Reply` is built.
+/// Writes `reply` in RESP. This produces the same bytes as converting `reply` with [`collections::reply`] and
+/// writing the result, but avoids building the intermediate `Reply`.
 pub fn write_collection_reply(reply: &CollectionReply, writer: &mut Writer<'_>) {
     let items = match reply {
         CollectionReply::Bytes(bytes) => return writer.bulk(bytes),
@@ -115,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_collection_reply_is_written_like_its_resp_reply() {
+    fn writing_a_collection_reply_directly_gives_the_same_bytes_as_converting_it_first() {
         let two = || vec![CollectionReply::bytes(b"name"), CollectionReply::Double(1.5)];
         let inner =
             [CollectionReply::Array, CollectionReply::Set, CollectionReply::Map, CollectionReply::Pairs]

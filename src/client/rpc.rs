@@ -3,9 +3,11 @@
 //! refreshing write receipts, and monitoring.
 //!
 //! A client that blocks on a key, for example with `BLPOP`, waits in the key's *wait queue* on the key's
-//! primary. A [*receipt*](gyre_cluster::receipt) tells `WAIT` how many replicas have acknowledged a write. It
-//! is refreshed from the *ledger*, a table of acknowledgment counts, of the worker that coordinated the
-//! write.
+//! primary.
+//!
+//! A [*receipt*](gyre_cluster::receipt) tells `WAIT` how many replicas have acknowledged a write. The worker
+//! that coordinated the write keeps counting acknowledgments in a table, its *ledger*. To *refresh* a receipt
+//! is to fetch the current count from that ledger.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -34,11 +36,12 @@ use crate::worker::wait_queues::{WaitCondition, WaitQueueEntry};
 const QUEUE_WAIT_MAX: Duration = Duration::from_secs(1);
 /// The delay before the next attempt if the primary does not respond.
 const PRIMARY_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// A client of another node keeps its place in the wait queue after it has been woken, until its node cancels
-/// the wait. If no cancellation arrives, for example because that node has crashed, the client loses its
-/// place after this time.
+/// A client of another node keeps its place in the wait queue after it has been woken, so that later clients
+/// do not overtake it while it retries its command. The client's node then cancels the wait. If no
+/// cancellation arrives, for example because that node has crashed, the client loses its place after this
+/// time.
 const WOKEN_WAITER_GRACE: Duration = Duration::from_millis(50);
-/// The name of the RPC that adds a client to a key's wait queue.
+/// The name of the RPC that adds a client to a key's wait queue. It is unrelated to the `WAIT` command.
 const WAIT: &[u8] = b"wait";
 /// The name of the RPC that removes a client from a key's wait queue.
 const CANCEL_WAIT: &[u8] = b"cancel-wait";
@@ -56,9 +59,13 @@ const REFRESH_RECEIPTS: &[u8] = b"refresh-receipts";
 /// the queue.
 pub type WaitGuard<'a> = Either<WaitQueueEntry<'a>, RemoteWaitGuard<'a>>;
 
-/// Waits in the queue on the primary of `key` until the key may satisfy `condition`. Returns after a limited
-/// time even if the key has not changed, so that the caller's next attempt finds the new primary after a
-/// failover.
+/// Waits in the queue on the primary of `key` until the client is woken because the key appears to satisfy
+/// `condition`. The caller must then retry its command, since another client may have taken the data first.
+/// `waiting_since` is the time at which the command first blocked, and determines the client's place in the
+/// queue.
+///
+/// Returns after [`QUEUE_WAIT_MAX`] even if the key has not changed, so that the caller's next attempt finds
+/// the new primary after a failover.
 pub async fn wait_for<'a>(
     cx: &'a CommandContext,
     db: u8,
@@ -83,7 +90,8 @@ pub async fn wait_for<'a>(
     Either::Right(guard)
 }
 
-/// A client of this node that waits in a queue on another node.
+/// The place that a client of this node has in a wait queue on another node. Dropping the guard cancels the
+/// wait.
 pub struct RemoteWaitGuard<'a> {
     worker: &'a Rc<Worker>,
     primary: NodeId,
@@ -135,7 +143,7 @@ pub async fn users_of_peers(worker: &Rc<Worker>) -> Vec<PeerCopy> {
     call_all_peers(worker, &[GET_USERS]).await.into_iter().map(decode).collect()
 }
 
-/// Asks the worker that keeps `ledger` to refresh `receipts`. Returns `None` if it does not reply.
+/// Asks the worker that keeps `ledger` to refresh `receipts`. Returns `None` if that worker does not reply.
 pub async fn refresh_receipts(
     worker: &Rc<Worker>,
     ledger: LedgerId,
@@ -157,8 +165,8 @@ pub fn peers(node: &Node) -> Vec<NodeId> {
     members.map(|member| member.id).filter(|id| *id != node.id).collect()
 }
 
-/// Sends `request` to every other member, and returns their replies: `None` for one that is down or does not
-/// reply.
+/// Sends `request` to every other member, and returns their replies. The entry is `None` for a member that is
+/// down or does not reply.
 pub async fn call_all_peers(worker: &Rc<Worker>, request: &[&[u8]]) -> Vec<Option<Vec<u8>>> {
     join_all(peers(worker.node()).into_iter().map(|node| call(worker, node, request, []))).await
 }

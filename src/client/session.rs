@@ -1,7 +1,7 @@
 //! The protocol state of a client connection: parses requests, dispatches them, and collects their replies.
 //!
 //! A [`Session`] does no I/O. [`Session::process_requests`] starts the requests in the read buffer until one
-//! has to wait. Each gets a sequence number, which identifies its outcome when that arrives later.
+//! has to wait. Each request gets a sequence number, so that its outcome can be matched to it later.
 
 mod completion;
 mod input;
@@ -45,7 +45,7 @@ const SUBSCRIBER_MODE_ERROR: &str =
 /// The reason that is logged for an HTTP request on the RESP port.
 const HTTP_WARNING: &str = "it sent HTTP to the RESP port, possibly a cross-protocol attack from a web page";
 
-/// How far a session looks ahead in its read buffer for keys to prefetch.
+/// How many bytes of its read buffer a session searches for keys to [prefetch](Session::prefetch_keys).
 const PREFETCH_BYTES_MAX: usize = 4 << 10;
 
 /// One client connection, without its socket.
@@ -68,15 +68,15 @@ pub struct Session {
     missing_bytes: usize,
     /// The share of the node's memory budget that is reserved for buffered and queued requests.
     input_memory: Reservation,
-    /// The length of the request at the front of the buffer, if it is already parsed but blocked.
+    /// The length of the request at the front of the buffer, if it has been parsed but cannot start yet.
     parsed_bytes: Option<usize>,
     /// A large request that has not started yet. It is split off the read buffer, so that its arguments can
     /// be shared without a copy.
     large_request: Option<Bytes>,
     /// What the next request is waiting for, if anything.
     waiting_for: Option<WaitingFor>,
-    /// Whether `CLIENT TRACKING` or a command that changes subscriptions is in flight. Until that command
-    /// completes, no other command starts, and pub/sub messages are queued after its reply.
+    /// Whether `CLIENT TRACKING` or a command that changes subscriptions is in flight. While such a command
+    /// runs, no other command starts, and pub/sub messages are queued behind the command's reply.
     is_subscribing: bool,
     /// Consecutive writes to one collection, which are being gathered to run as one read-modify-write.
     pub(super) batch: Option<CommandBatch>,
@@ -88,12 +88,12 @@ pub struct Session {
     prefetched_requests: usize,
     /// The queued commands and watched keys for the next EXEC.
     pub queue: MultiQueue,
-    /// The MULTI state and the queue, which are moved here when EXEC starts; `None` if there was no MULTI.
+    /// When EXEC starts, `settings.multi` and `queue` are moved here. `None` if no MULTI preceded the EXEC.
     pub running_exec: Option<(MultiState, MultiQueue)>,
     /// The replica acknowledgments of this client's writes, for WAIT.
     pub acknowledgments: Acknowledgments,
     /// Each command that [watches for a disconnect](super::connection::Connection::watch_for_disconnect)
-    /// holds a clone, so the reference count shows whether there is such a command.
+    /// holds a clone of this `Rc`, so the reference count shows whether any command is watching.
     pub(super) disconnect_watchers: Rc<()>,
     /// Whether the client has shut down its sending side. Requests already received still get replies.
     input_ended: bool,
@@ -105,16 +105,16 @@ pub struct Session {
 pub enum Dispatch {
     /// The request has started, or has already been replied to.
     Started,
-    /// The request must wait for commands in flight.
+    /// The request cannot start until earlier commands of this connection have completed.
     Blocked,
 }
 
 /// What a session's next request waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WaitingFor {
-    /// The completion of conflicting commands in flight. This needs no action by the client.
+    /// The completion of conflicting commands in flight. This wait ends even if the client does nothing.
     Commands,
-    /// Capacity for replies. The wait can be long: some clients send all requests before they read a reply.
+    /// Space in the reply buffer. The wait can be long: some clients read only after sending all requests.
     ReplyCapacity,
     /// Capacity in the outgoing queues to peers (backpressure).
     PeerCapacity,
@@ -169,14 +169,15 @@ impl Session {
         self.waiting_for == Some(WaitingFor::PeerCapacity)
     }
 
-    /// Whether the next request was waiting for reply capacity, which is now available.
+    /// Whether the next request was waiting for space in the reply buffer, and there is space now.
     pub fn has_regained_capacity(&self) -> bool {
         self.waiting_for == Some(WaitingFor::ReplyCapacity) && self.pipeline.has_capacity()
     }
 
-    /// Whether to read more from the client. While the next request waits, reading stops, except in two
-    /// cases: the request waits for reply capacity (the client might send all its requests before it reads),
-    /// or a command blocks (only a read detects a disconnect). Even then, it stops at `buffer_bytes_max`.
+    /// Whether to read more from the client. Reading normally stops while the next request waits. It
+    /// continues if the reply buffer is full, because the client might send all its requests before it reads
+    /// a reply. It also continues during a blocking command or a slow script, because only a read detects a
+    /// disconnect. In both cases, reading stops once `buffer_bytes_max` bytes are buffered.
     pub fn accepts_input(&self, buffer_bytes_max: usize) -> bool {
         let keeps_reading = |waiting_for| {
             waiting_for == WaitingFor::ReplyCapacity
@@ -189,8 +190,8 @@ impl Session {
         !self.is_closing && !self.input_ended && has_capacity
     }
 
-    /// Whether at least `buffer_bytes_max` of requests are buffered, and none can start until the client
-    /// reads replies.
+    /// Whether at least `buffer_bytes_max` bytes of requests are buffered, and none of those requests can
+    /// start until the client reads some replies.
     pub fn is_input_full(&self, buffer_bytes_max: usize) -> bool {
         self.waiting_for == Some(WaitingFor::ReplyCapacity) && self.buffer.len() >= buffer_bytes_max
     }
@@ -258,9 +259,10 @@ impl Session {
         self.send_batch(tick);
     }
 
-    /// After a read has started, the requests in `rest` are usually reads too. This prefetches the row cache
-    /// entries of their keys into the CPU cache, so that the cache misses overlap. It assumes that each first
-    /// argument is a key in the selected database; a wrong guess is harmless.
+    /// If the latest command is a read, the buffered requests in `rest` are usually reads too. This function
+    /// prefetches their keys' row cache entries into the CPU cache, so that the memory accesses run in
+    /// parallel. It guesses that each request's first argument is a key in the selected database. A wrong
+    /// guess is harmless.
     fn prefetch_keys(&mut self, rest: &[u8], tick: &Tick<'_>) {
         self.prefetched_requests = self.prefetched_requests.saturating_sub(1);
         if self.prefetched_requests > 0 || rest.is_empty() || !self.pipeline.is_reading() {
@@ -277,8 +279,7 @@ impl Session {
         tick.node.store.prefetch(hashes.into_iter().take(self.prefetched_requests));
     }
 
-    /// Dispatches the large `request`, which `parser` has just parsed, if the queues to peers have capacity
-    /// for it.
+    /// Dispatches the large `request`, which `parser` has just parsed, unless the queues to peers are full.
     fn dispatch_large(&mut self, request: Bytes, parser: &Parser, tick: &mut Tick<'_>) {
         if !tick.shell.outboxes.have_capacity(tick.now.mono, true) {
             self.waiting_for = Some(WaitingFor::PeerCapacity);
@@ -377,16 +378,16 @@ impl Session {
         }
     }
 
-    /// Whether `command`, which has an immediate handler, may run now. It normally waits for all earlier
-    /// commands, because it might change settings that they use, or read the slow log before they are in it.
-    /// A command that affects only its connection need not wait for single-key commands, which have copied
-    /// their settings. It does wait for a transaction, which reads and may change the settings as it runs.
+    /// Whether `command`, which has a [`Handler::Immediate`], may run now. It normally waits for all earlier
+    /// commands, because it might change settings that they use, or read the slow log before they are logged.
+    /// A command that affects only its connection need not wait for single-key commands, which use a copy of
+    /// the settings. It does wait for a transaction, which reads and may change the settings as it runs.
     fn may_run_immediately(&self, command: &Command) -> bool {
         self.pipeline.may_start(0, if command.is_connection_local() { Access::Read } else { Access::Barrier })
     }
 
-    /// Whether `command` must bypass the [fast path](super::fast_path): either client-side caching must track
-    /// the keys that it reads, or it is a write that causes invalidations or keyspace notifications.
+    /// Whether `command` must bypass the [fast path](super::fast_path): either this client uses client-side
+    /// caching, or the command is a write that may cause cache invalidations or keyspace notifications.
     fn must_bypass_fast_path(&self, command: &Command, tick: &Tick<'_>) -> bool {
         let (is_tracked, is_notified) =
             (tick.node.are_keys_tracked(), tick.config.notify_keyspace_events.is_enabled());
@@ -442,7 +443,7 @@ impl Session {
             // `CLIENT CACHING` applies only to the next command, which is this one.
             tracking.caching_override = None;
         }
-        // Do this first: if the command is RESET, it logs the client out, and the login timeout starts now.
+        // Reset the idle timer first: RESET logs the client out, and the login timeout must count from now.
         self.mark_active(tick);
         let (was_subscriber, earlier_user_id) = (self.settings.is_subscriber(), self.settings.user.id);
         let mut cx = ImmediateContext {
@@ -588,7 +589,7 @@ impl Session {
         self.entry.commands.store(commands + 1, Ordering::Relaxed);
     }
 
-    /// The ID under which the coordinator reports the outcome of this session's command `sequence`.
+    /// The ID under which the coordinator reports the outcome of the command with the number `sequence`.
     pub(super) fn tag(&self, sequence: u32) -> Tag {
         tag_of(self.index, sequence)
     }

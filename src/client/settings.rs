@@ -27,12 +27,12 @@ pub enum ReplyMode {
     Skip,
 }
 
-/// The number and size of the commands that are queued for EXEC.
+/// The state of an open MULTI block: the number and total size of the commands that are queued for EXEC.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MultiState {
     pub count: usize,
     pub bytes: usize,
-    /// Whether a command was rejected, so that EXEC will abort.
+    /// Whether a command has been rejected since MULTI. If so, EXEC aborts the transaction.
     pub is_aborted: bool,
 }
 
@@ -52,14 +52,14 @@ impl MultiState {
     }
 }
 
-/// The state of one connection that its commands read and change.
+/// The part of a connection's state that commands can read and change.
 #[derive(Clone, Debug)]
 pub struct SessionSettings {
     /// The ID that `CLIENT ID` reports. It is unique on this node, and later connections get higher IDs.
     pub id: u64,
     pub db: u8,
-    /// The user who sent the last SELECT. If this is still the connection's user, the connection is closed
-    /// when that user loses the permission to select `db`.
+    /// The user who sent the last SELECT. If that user loses the permission to select `db` while still logged
+    /// in on this connection, the connection is closed.
     pub selected_by: Option<UserId>,
     /// The protocol version, which is RESP2 until the client sends `HELLO 3`.
     pub resp: Resp,
@@ -67,11 +67,11 @@ pub struct SessionSettings {
     pub auth_state: AuthState,
     /// The authenticated user, or `default` before authentication.
     pub user: Arc<User>,
-    /// `CLIENT SETNAME`; empty when unset.
+    /// The name that was set with `CLIENT SETNAME`; empty if there is none.
     pub name: Vec<u8>,
-    /// `CLIENT SETINFO LIB-NAME`.
+    /// The value that was set with `CLIENT SETINFO LIB-NAME`.
     pub library_name: Vec<u8>,
-    /// `CLIENT SETINFO LIB-VER`.
+    /// The value that was set with `CLIENT SETINFO LIB-VER`.
     pub library_version: Vec<u8>,
     /// The consistency levels of the connection's reads and writes.
     pub levels: Levels,
@@ -80,16 +80,16 @@ pub struct SessionSettings {
     pub levels_before_readonly: Option<Levels>,
     /// Whether replies are sent.
     pub reply_mode: ReplyMode,
-    /// `CLIENT NO-EVICT`.
+    /// Whether `CLIENT NO-EVICT` is on.
     pub no_evict: bool,
-    /// `CLIENT NO-TOUCH`.
+    /// Whether `CLIENT NO-TOUCH` is on.
     pub no_touch: bool,
-    /// `CLIENT TRACKING`: set if the client caches the values that it reads.
+    /// Set while `CLIENT TRACKING` is on, which means that the client caches the values that it reads.
     pub tracking: Option<ClientTracking>,
     /// The numbers of channels, patterns and shard channels that the connection subscribes to.
     pub subscriptions: ByKind<usize>,
-    /// Set after `MONITOR`. The connection then polls all nodes for the commands that they have received, and
-    /// identifies itself to them with this ID.
+    /// Set after `MONITOR`. This node then polls all nodes for the commands that they have received. The ID
+    /// tells them which monitoring connection a poll is for.
     pub monitor_id: Option<u64>,
     /// Set between MULTI and EXEC.
     pub multi: Option<MultiState>,
@@ -139,7 +139,8 @@ impl SessionSettings {
     }
 
     /// Aborts the open MULTI block, if any, because a command was rejected with the error `text`. If the
-    /// rejected command is EXEC, the block ends now. Otherwise it is marked, so that the next EXEC fails.
+    /// rejected command is EXEC, the block ends now. Otherwise the block is marked as aborted, so that the
+    /// next EXEC fails.
     pub fn abort_multi(&mut self, text: &str) {
         if text.starts_with(EXEC_ABORT_PREFIX) {
             (self.multi, self.watched_count) = (None, 0);

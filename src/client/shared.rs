@@ -1,4 +1,4 @@
-//! The state that the client connections of all workers share.
+//! The state that is shared by all client connections of a node, whichever worker serves them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -35,10 +35,12 @@ pub struct SharedState {
     pub blocked_clients: AtomicUsize,
     /// Limits the number of HTTP connections, which are counted separately from RESP connections.
     pub http_permits: ClientPermits,
-    /// Bounds the memory that scripts, transactions, large replies and HTTP uploads hold together.
+    /// The node's memory budget, which limits the combined memory usage of scripts, transactions, large
+    /// replies and HTTP uploads.
     pub request_memory: Arc<MemoryBudget>,
     pub metrics: Metrics,
     pub slowlog: SlowLog,
+    /// Computes per-second rates from the node's counters, for monitoring reports.
     pub rate_meter: RateMeter,
     pub monitors: Monitors,
     /// Limits the number of scans in progress, because each holds a page of keys in memory, and a page takes
@@ -48,8 +50,8 @@ pub struct SharedState {
     pub scan_read_ahead: ReadAheadCache,
     /// The keys that clients have in their client-side caches.
     pub tracking_table: Mutex<TrackingTable>,
-    /// Lets a task wait until the most recent invalidations for client-side caches, and all earlier ones,
-    /// have been sent.
+    /// Lets a task wait until all invalidations that have been issued for client-side caches so far have been
+    /// sent.
     pub last_invalidation: Mutex<InvalidationBarrier>,
     /// Pub/sub subscriptions.
     pub channels: Mutex<PubSubRouter>,
@@ -73,7 +75,7 @@ impl Drop for BlockedClientGuard<'_> {
 
 impl SharedState {
     /// Creates the state for a node with `workers` workers. `request_bytes_max` is the node's memory budget:
-    /// the number of bytes that all requests in progress may hold together.
+    /// the total number of bytes that the requests in progress may use.
     pub fn new(workers: usize, request_bytes_max: usize) -> SharedState {
         SharedState {
             clients: ClientRegistry::default(),

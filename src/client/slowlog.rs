@@ -9,9 +9,9 @@ use parking_lot::Mutex;
 use crate::client::commands::args::is;
 use crate::config::Config;
 
-/// How many arguments an entry keeps, as in Redis.
+/// The maximum number of arguments in an entry of the slow log. Redis has the same limit.
 const ARGUMENTS_MAX: usize = 32;
-/// How many bytes of an argument an entry keeps, as in Redis.
+/// The maximum number of bytes that are logged for one argument. Redis has the same limit.
 const ARGUMENT_BYTES_MAX: usize = 128;
 /// The placeholder for the arguments of a command that ran on the [fast path](super::fast_path), such as GET,
 /// SET or INCR. The fast path saves time by not copying the arguments, so they cannot be logged.
@@ -34,7 +34,8 @@ pub struct SlowEntry {
     pub client_name: Vec<u8>,
 }
 
-/// A bounded log of slow commands that all workers share. The lock is taken only for a command that was slow.
+/// A bounded log of slow commands that all workers share. Only slow commands are added, so there is little
+/// contention for its lock.
 #[derive(Debug, Default)]
 pub struct SlowLog {
     next_id: AtomicU64,
@@ -48,7 +49,8 @@ pub fn is_slow(config: &Config, micros: u64) -> bool {
 }
 
 impl SlowLog {
-    /// Adds a command, and drops the oldest entries beyond `entries_max` (`slowlog-max-len`).
+    /// Adds a command. If the log then has more than `entries_max` (`slowlog-max-len`) entries, the oldest
+    /// ones are dropped.
     pub fn record<'a>(
         &self,
         entries_max: usize,
@@ -76,7 +78,7 @@ impl SlowLog {
         self.entries.lock().len()
     }
 
-    /// `SLOWLOG RESET`.
+    /// Removes all entries, for `SLOWLOG RESET`.
     pub fn reset(&self) {
         self.entries.lock().clear();
     }
@@ -142,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_entries_are_retained_and_ids_continue_after_a_reset() {
+    fn the_newest_entries_are_retained_and_ids_keep_increasing_after_a_reset() {
         let log = SlowLog::default();
         for key in [b"a", b"b", b"c", b"d"] {
             record(&log, &[b"get", key]);
@@ -164,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn long_arguments_and_long_lists_are_truncated_as_in_redis() {
+    fn long_arguments_and_long_argument_lists_are_truncated_as_in_redis() {
         let long = vec![b'x'; 130];
         let args = shorten_arguments([&b"set"[..], b"k", &long].into_iter());
         assert_eq!(args[2], [&[b'x'; 128][..], b"... (2 more bytes)"].concat());
@@ -194,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn the_threshold_can_select_all_commands_or_none() {
+    fn a_threshold_of_zero_logs_every_command_and_a_negative_one_logs_none() {
         let with = |threshold| Config { slowlog_log_slower_than_micros: threshold, ..Config::default() };
         assert!(is_slow(&with(0), 0));
         assert!(!is_slow(&with(-1), u64::MAX));

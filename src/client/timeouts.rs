@@ -8,11 +8,11 @@ use crate::client::access::AuthState;
 use crate::client::session::Session;
 use crate::config::{Config, OutputLimit};
 
-/// The time limit for authenticating, from when the client connected or logged out.
+/// How long a client may take to authenticate, counted from when it connected or logged out.
 const LOGIN_TIME_MAX: Duration = Duration::from_secs(30);
-/// How long a connection may be inactive in two situations: when its input buffer is full because the client
-/// is not reading replies, and when it holds part of the node's memory budget while that budget is
-/// [scarce](Session::is_memory_scarce).
+/// An inactive connection is closed after this long in two situations: if its input buffer is full because
+/// the client is not reading replies, or if it holds part of the node's memory budget while [more than half
+/// of the budget](Session::is_memory_scarce) is in use.
 const STALL_TIME_MAX: Duration = Duration::from_secs(60);
 /// The limit on an unauthenticated client's unread output. Bytes that are already in the socket's send buffer
 /// do not count toward it.
@@ -54,7 +54,7 @@ impl Session {
         let timeout = Duration::from_secs(config.timeout_seconds);
         let is_idle = self.pipeline.in_flight() == 0 && !self.settings.is_subscriber_or_monitor();
         if !timeout.is_zero() && idle_time > timeout && is_idle {
-            Some("idle for longer than `timeout`")
+            Some("it has been idle for longer than the `timeout` setting allows")
         } else if self.settings.auth_state == AuthState::Unauthenticated && idle_time > LOGIN_TIME_MAX {
             Some("it did not authenticate in time")
         } else if self.is_input_full(config.client_query_buffer_limit) && idle_time > STALL_TIME_MAX {
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_clients_are_closed_after_the_timeout_only() {
+    fn an_idle_client_is_disconnected_only_after_the_timeout() {
         assert!(!is_closed(true, 0, 1 << 30));
         assert!(!is_closed(true, 300, 300) && is_closed(true, 300, 301));
     }
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unauthenticated_client_is_closed_after_the_login_timeout() {
+    fn an_unauthenticated_client_is_disconnected_after_the_login_timeout() {
         assert!(!is_closed(false, 0, 30) && is_closed(false, 0, 31));
     }
 }

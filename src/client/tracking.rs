@@ -34,8 +34,8 @@ pub struct ClientTracking {
     /// Set by `CLIENT CACHING YES` or `NO`: whether the client caches the next command's reply. If `None`,
     /// `mode` decides.
     pub caching_override: Option<bool>,
-    /// The last command whose reply the client caches, identified by its sequence number in the connection's
-    /// pipeline.
+    /// The last command whose reply the client caches, identified by its sequence number. A connection
+    /// numbers its requests in the order of their arrival.
     pub last_cached_sequence: Option<u32>,
     /// Every tracking client holds a clone of the same `Arc`.
     /// [`Node::are_keys_tracked`](crate::worker::node::Node::are_keys_tracked) reads the reference count to
@@ -43,7 +43,7 @@ pub struct ClientTracking {
     pub _tracker_ref: Arc<()>,
 }
 
-/// The connection that receives invalidations instead of the tracking client.
+/// The *target* of `REDIRECT`: the connection that receives invalidations instead of the tracking client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Redirect {
     /// The target's client ID.
@@ -67,7 +67,8 @@ pub enum TrackingMode {
 }
 
 impl ClientTracking {
-    /// Whether the client caches what the next command reads. Consumes a pending `CLIENT CACHING`.
+    /// Whether the client caches what the next command reads. Clears `caching_override`, because
+    /// `CLIENT CACHING` applies to only one command.
     pub fn take_caching_decision(&mut self) -> bool {
         self.caching_override.take().unwrap_or(self.mode != TrackingMode::OptIn)
     }
@@ -96,7 +97,7 @@ pub fn client_handle(worker: usize, index: u32, client: u64) -> ClientId {
     ClientId((worker as u128) << 96 | u128::from(index) << 64 | u128::from(client))
 }
 
-/// The worker index, connection index and client ID in `handle`.
+/// Splits a handle from [`client_handle`] into the worker index, the connection index and the client ID.
 #[expect(clippy::cast_possible_truncation, reason = "each part was packed from a value of this width")]
 pub fn unpack_handle(ClientId(handle): ClientId) -> (usize, u32, u64) {
     ((handle >> 96) as usize, (handle >> 64) as u32, handle as u64)
@@ -125,8 +126,8 @@ pub fn redirect_broken_push(client: u64) -> Reply {
 }
 
 impl Session {
-    /// Sends `invalidations` to the client at once. If a cacheable reply is still pending, it may contain a
-    /// stale value, so the invalidations are sent again after that reply.
+    /// Sends `invalidations` to the client at once. If the client is still waiting for a reply that it will
+    /// cache, that reply may contain a stale value, so the invalidations are sent again after it.
     pub fn send_invalidations(&mut self, invalidations: &[Invalidation]) {
         let push = invalidation_push(invalidations);
         self.send_push(&push);
@@ -175,12 +176,13 @@ impl InvalidationBarrier {
     }
 }
 
-/// Sends the invalidations that `find` returns. `changed_by` is the ID of the client that made the change, if
-/// any, and is needed for `NOLOOP`.
+/// Calls `find` on the node's tracking table to look up which cache entries a change invalidates, and sends
+/// those invalidations. `changed_by` is the ID of the client that made the change, if any, and is needed for
+/// `NOLOOP`.
 ///
-/// The returned barrier waits for these invalidations and for all earlier ones. Another task may have
-/// processed the same change first, in which case `find` returns nothing although that task's invalidations
-/// may not have been sent yet.
+/// The returned barrier waits for these invalidations and for all earlier ones. The earlier ones matter
+/// because another task may have processed the same change first. `find` then returns nothing, but the caller
+/// must still wait until the other task's invalidations have been sent.
 pub fn invalidate(
     worker: &Rc<Worker>,
     shared: &SharedState,
@@ -229,7 +231,8 @@ async fn send(worker: &Rc<Worker>, mut invalidations: Vec<Invalidation>, changed
 }
 
 /// Sends the `invalidations` of one tracking client to its redirect `target`. If `target` has disconnected,
-/// notifies the tracking client.
+/// notifies the tracking client. `guard` is dropped once the invalidations have been written to the socket,
+/// which is what [`send`] waits for.
 fn redirect(
     worker: &Rc<Worker>,
     target: ClientId,

@@ -1,8 +1,9 @@
 //! Executes client transactions: EXEC, scripts, and every command that writes several keys.
 //!
-//! The commands run optimistically on this node's data, overlaid with the transaction's write set. The write
-//! set is then committed. If a key has changed since it was read, the commands run again in a new *attempt*,
-//! so they must have no visible effect before the commit. Pub/sub messages are buffered until then.
+//! The commands run optimistically on this node's data, and buffer their writes in the transaction's *write
+//! set*, where later commands see them. The write set is then committed. If a key has changed since it was
+//! read, the commands run again in a new *attempt*, so they must have no visible effect before the commit.
+//! Pub/sub messages are buffered until then.
 //!
 //! Several clients' requests may run as one transaction. They form a *group* (see [`run`]). A request is
 //! *contended* once it has conflicted with another transaction.
@@ -38,16 +39,17 @@ use crate::client::transaction_request::{ChangedKeys, TransactionRequest};
 const RETRY_DURATION_MIN: Duration = Duration::from_secs(2);
 /// A transaction that keeps conflicting gets at least this many attempts, however long they take.
 const ATTEMPTS_MIN: usize = 4;
-/// From this attempt on, a transaction that has found stale data reads from all replicas, so that read repair
-/// updates all of them. A replica that is behind on one key rejects the whole transaction, and the commit may
-/// be unable to reach a quorum without that replica. A quorum read might never repair it, because a read
-/// repairs only the replicas that it queries.
+/// If an earlier attempt has read stale data, the attempt with this number and all later ones read from all
+/// replicas, so that read repair updates all of them. A replica that is behind on one key rejects the whole
+/// transaction, and the commit may be unable to reach a quorum without that replica. A quorum read might
+/// never repair it, because a read repairs only the replicas that it queries.
 const READ_ALL_FROM_ATTEMPT: usize = 3;
-/// After this many conflicting attempts, a request moves to the group of contended requests.
-const UNGROUPED_ATTEMPTS: usize = 1;
+/// After this many attempts have ended in a conflict, a request is marked as contended, and runs again in the
+/// group that all contended requests share.
+const ATTEMPTS_BEFORE_CONTENDED: usize = 1;
 /// A transaction yields to the event loop at this interval.
 const TIME_SLICE: Duration = Duration::from_millis(5);
-/// A running group of this size accepts no further members.
+/// Once a running group has at least this many requests, further requests wait for the next commit.
 const GROUP_SIZE_MAX: usize = 256;
 
 const TOO_MANY_CONFLICTS: CommandError = CommandError::text(
@@ -62,7 +64,7 @@ const ABORTED: Failure = Failure::Overloaded;
 pub struct Transaction {
     /// The current time, which is frozen for the whole attempt.
     pub now: UnixMillis,
-    /// The buffered writes. It also holds the *read set*: the records that the transaction has read.
+    /// The buffered writes, together with the *read set*: the records that the transaction has read.
     pub write_set: RefCell<WriteSet>,
     /// Whether this attempt reads at the client's consistency level. Otherwise it reads a single replica,
     /// preferably the local one, and relies on the other replicas to validate the reads at commit.
@@ -73,7 +75,7 @@ pub struct Transaction {
     needs_fresh_retry: Cell<bool>,
     /// Whether a script in this attempt was killed, so that the attempt's writes must be discarded.
     is_killed: Cell<bool>,
-    /// The failure of a read, if any.
+    /// Why a read in this attempt has failed, if one has.
     failure: Cell<Option<Failure>>,
     /// Set if the attempt has exceeded a limit, such as the memory budget. The whole transaction then fails
     /// with this error.
@@ -83,7 +85,8 @@ pub struct Transaction {
     /// When this attempt started, or last yielded to the event loop.
     slice_started: Cell<Instant>,
     messages: RefCell<Vec<PendingMessage>>,
-    /// Collects the keys changed by the request that is currently running, if that request tracks them.
+    /// Collects the keys that the currently running request changes, if they are needed to invalidate
+    /// client-side caches (see [`TransactionRequest::changed_keys`]).
     changed_keys: RefCell<Option<ChangedKeys>>,
 }
 
@@ -131,8 +134,8 @@ impl Transaction {
         Outcome::Record(self.write_set.borrow().get(key).cloned().unwrap_or_default().detached())
     }
 
-    /// Adds `keys` to the read set concurrently. If they were read one at a time, each would wait separately
-    /// for memory, the disk or another node.
+    /// Adds `keys` to the read set concurrently. If they were read one at a time, each read would wait
+    /// separately for a CPU cache miss, the disk or another node.
     pub async fn read_many(
         &self,
         cx: &CommandContext,
@@ -207,7 +210,7 @@ impl Transaction {
         self.failure.get().map_or(Ok(()), Err)
     }
 
-    /// Applies `rmw` to `key` in the write set.
+    /// Applies the read-modify-write `rmw` to `key`, and buffers the result in the write set.
     pub async fn rmw(&self, cx: &CommandContext, key: KeyRef<'_>, rmw: &Rmw<'_>) -> Outcome {
         self.yield_if_due().await;
         if !self.try_read_locally(cx, key)
@@ -217,6 +220,8 @@ impl Transaction {
         }
         let node = cx.node();
         let stamp = |seen: Version| node.clock.stamp_after(node.now(), node.id.0, seen);
+        // Both IDs identify this node as the author of the new rows. The writer ID takes the place of the
+        // actor in collections and counters.
         let (actor, writer_id) = (node.actor.current(), cx.worker().inspect(|core| core.writer_id(key)));
         let env = WriteSetEnv { now: self.now, actor, writer_id, stamp: &stamp };
         let write_set = &mut *self.write_set.borrow_mut();
@@ -256,8 +261,8 @@ impl Transaction {
     }
 
     /// Called when a WATCH check has failed. If this attempt used possibly stale local reads, the transaction
-    /// runs again with reads at the client's consistency level. `EXEC` aborts only if the check fails then
-    /// too.
+    /// runs again with reads at the client's consistency level. `EXEC` aborts only if the check fails again
+    /// with those reads.
     pub fn retry_if_stale(&self) {
         self.needs_fresh_retry.set(!self.reads_at_client_level);
     }
@@ -281,15 +286,16 @@ impl Transaction {
     }
 }
 
-/// The requests that are queued for the next commit of each active [group](GroupKey).
+/// For each [group](GroupKey) that is running on this worker, the requests that are queued for its next
+/// commit.
 pub type TransactionGroups = RefCell<HashMap<GroupKey, Vec<GroupMember>>>;
 
 /// Identifies the requests that commit together: their consistency levels, and the hash of their first key.
-/// The hash is `None` for contended requests, so that those with the same levels share one group whatever
-/// their keys.
+/// The hash is `None` for contended requests, so that all contended requests with the same levels share one
+/// group, regardless of their keys.
 pub type GroupKey = (Levels, Option<u64>);
 
-/// One client's transaction request in a group.
+/// A *member* of a group: one client's transaction request. (It is unrelated to the members of the cluster.)
 pub struct GroupMember {
     cx: CommandContext,
     request: Rc<TransactionRequest>,
@@ -413,7 +419,8 @@ impl GroupMember {
         }
     }
 
-    /// Runs the request again, in the group of contended requests.
+    /// Runs the request again, in the group of contended requests. `keys` are the keys that the conflicting
+    /// attempt tried to write.
     async fn run_contended(&self, keys: &[KeyBuf]) -> Reply {
         match &self.killed_reply {
             Some(reply) => reply.clone(),
@@ -441,8 +448,8 @@ async fn run_in_one_transaction(
     for attempt in 1.. {
         let transaction = Rc::new(Transaction::new(cx.now(), reads_at_client_level, attempt));
         if reads_at_client_level {
-            // The retry most likely needs the same keys. A read failure is stored in the transaction, and
-            // handled below.
+            // This attempt most likely needs the keys that the previous attempt wrote, so read them all at
+            // once. A read failure is stored in the transaction, and handled below.
             let _ = transaction.read_many(&cx, written_keys.iter().map(KeyBuf::key)).await;
         }
         let mut replies = Vec::new();
@@ -492,7 +499,8 @@ async fn run_in_one_transaction(
             }
             Outcome::Stale { retry_id: next_retry_id, is_behind } => {
                 (retry_id, reads_at_client_level) = (Some(next_retry_id), is_behind);
-                if attempt == UNGROUPED_ATTEMPTS && members.iter().all(|member| !member.request.is_contended)
+                if attempt == ATTEMPTS_BEFORE_CONTENDED
+                    && members.iter().all(|member| !member.request.is_contended)
                 {
                     drop((transaction, replies));
                     release_locks(&cx, retry_id).await;
@@ -516,9 +524,9 @@ async fn run_in_one_transaction(
     vec![TOO_MANY_CONFLICTS.into(); members.len()]
 }
 
-/// Runs each of `members` alone, after the group has failed without effect. One member may have caused the
-/// failure, and the others should not fail with it. If the group has only one member, that member does not
-/// run again, and receives `error_reply`.
+/// Runs each of `members` in a transaction of its own, after their shared transaction has failed without
+/// writing anything. One member may have caused the failure, and the others should not fail with it. If the
+/// group has only one member, that member does not run again, and receives `error_reply`.
 async fn run_individually(members: &[GroupMember], error_reply: Reply) -> Vec<Reply> {
     if members.len() == 1 {
         return vec![error_reply];
@@ -540,6 +548,9 @@ async fn run_individually(members: &[GroupMember], error_reply: Reply) -> Vec<Re
     replies.into_iter().flat_map(|(reply, _)| reply).collect()
 }
 
+/// Commits `write_set`. Returns the outcome, and a receipt that tells a later `WAIT` how many replicas have
+/// acknowledged the writes. If an earlier attempt has conflicted, its key locks are still reserved under
+/// `retry_id`, and this commit takes them over.
 async fn commit(
     cx: &CommandContext,
     write_set: WriteSet,
@@ -559,7 +570,8 @@ async fn commit(
         .await
 }
 
-/// Releases the locks that an earlier attempt has left reserved under `retry_id`.
+/// Releases the locks that an earlier attempt has left reserved under `retry_id`, by committing an empty
+/// transaction with that ID.
 async fn release_locks(cx: &CommandContext, retry_id: Option<RequestId>) {
     if retry_id.is_some() {
         commit(cx, WriteSet::default(), true, retry_id).await;

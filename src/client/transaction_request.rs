@@ -65,9 +65,9 @@ pub struct TransactionRequest {
     /// The keys that must not have changed since WATCH.
     pub watched: Vec<WatchedKey>,
     pub commands: Vec<Arguments>,
-    /// Collects the changed keys if any client of the node that received the request uses client-side
-    /// caching. Those clients get their invalidations before the reply is sent, even if the transaction has
-    /// run on another node.
+    /// Collects the keys that the transaction changes. `None` unless the node that received the request has
+    /// clients that use client-side caching. That node sends those clients their invalidations before it
+    /// sends the reply, even if the transaction has run on another node.
     pub changed_keys: Option<ChangedKeys>,
 }
 
@@ -77,7 +77,7 @@ pub type ChangedKeys = Rc<RefCell<BTreeSet<(u8, Vec<u8>)>>>;
 /// The state that a connection collects for its next EXEC.
 #[derive(Default)]
 pub struct MultiQueue {
-    /// Commands since MULTI.
+    /// The commands that were queued since MULTI.
     pub commands: Vec<Arguments>,
     /// Keys that must not change.
     pub watched: Vec<WatchedKey>,
@@ -91,8 +91,8 @@ pub struct WatchedKey {
     pub db: u8,
     pub key: Vec<u8>,
     digest: u64,
-    /// An element row with a later timestamp than this counts as a change, even if the digest is the same.
-    /// That happens when an element was added and removed again.
+    /// If the key is a collection, an element with a later timestamp than this counts as a change, even if
+    /// the digest is the same. The digest stays the same if an element is added and then removed again.
     newest_hlc: Hlc,
     existed: bool,
 }
@@ -102,8 +102,8 @@ impl WatchedKey {
     pub fn new(db: u8, key: &[u8], record: &Record, now: UnixMillis) -> WatchedKey {
         // Replicas with the same digest may hold different tombstones. `EXEC` may therefore see an old
         // tombstone that is missing from this record, and must not mistake it for a change. A row that is
-        // written after `now` cannot have a timestamp before `now` minus the clock skew, so older rows are
-        // ignored.
+        // written after `now` cannot have a timestamp before `now` minus the clock skew, so rows with earlier
+        // timestamps do not count as changes.
         let newest_hlc =
             record.newest_version().hlc.max(Hlc::from_millis(now.0.saturating_sub(CLOCK_SKEW_MAX_MS)));
         WatchedKey {
@@ -129,7 +129,7 @@ impl WatchedKey {
     }
 }
 
-/// The keys that `arguments` name.
+/// The keys among the `arguments` of a command.
 pub fn keys_of(arguments: &Arguments) -> Vec<&[u8]> {
     let args = arguments.args();
     let keys = table::resolve(args).into_iter().flat_map(|command| command.keys(args));
@@ -363,8 +363,8 @@ impl TransactionRequest {
         })
     }
 
-    /// Encodes the response to a forwarded request. It consists of the receipts of the writes (how many
-    /// replicas have acknowledged them, for `WAIT`), then the changed keys if the sender tracks them, then
+    /// Encodes the response to a forwarded request. It has three parts: the *receipts*, which tell `WAIT` how
+    /// many replicas have acknowledged the writes; the changed keys, if the sender has asked for them; and
     /// `reply`. The keys form a RESP array: an empty string, and then each key prefixed with its database
     /// number.
     fn encode_reply(&self, cx: &CommandContext, reply: &Reply, out: &mut Vec<u8>) {
@@ -466,7 +466,8 @@ pub async fn run_command(cx: &CommandContext, command: &'static Command, argumen
 }
 
 impl Connections {
-    /// Runs the transaction or RPC that is encoded in `bytes`, and sends the reply to `origin`.
+    /// Runs the transaction or [`RpcRequest`] in `bytes`, and sends the reply to `origin`, which is the peer
+    /// or worker that forwarded it.
     pub(super) fn run_forwarded_request(
         self: Rc<Self>,
         worker: &Rc<Worker>,
@@ -503,8 +504,8 @@ impl Connections {
     }
 }
 
-/// Runs a transaction that another node has forwarded. Its ACL user may be so new that this node has not
-/// loaded it yet, so an unknown user causes the ACL users to be reloaded first.
+/// Runs a transaction that another node has forwarded. If this node does not know the transaction's ACL user,
+/// it first reloads the ACL users, because the user may have been created only just now.
 async fn run_forwarded(cx: &CommandContext, txn: &Rc<TransactionRequest>) -> Reply {
     let users = &cx.shared().users;
     if txn.user.is_some_and(|user| !users.contains(user)) && !Box::pin(refresh(cx.worker(), users)).await {
@@ -566,7 +567,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watched_key_must_be_unchanged_and_unexpired() {
+    fn a_watched_key_counts_as_changed_once_it_expires_or_disappears() {
         let version = Version { hlc: Hlc(1), node: 1 };
         let record = Record::from_register(version, Some(UnixMillis(10)), Some(b"v"));
         let is_unchanged = |watched: &WatchedKey, record: &Record, now| {

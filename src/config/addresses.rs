@@ -16,9 +16,10 @@ pub struct Addresses {
 /// One address to listen on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Address {
-    /// The IP address. The unspecified address means all interfaces of its family.
+    /// The IP address. `0.0.0.0` means all IPv4 interfaces, and `::` all IPv6 interfaces.
     pub ip: IpAddr,
-    /// Whether the address is skipped if this machine does not have it. Written as a `-` prefix.
+    /// Whether the address is skipped if this machine does not have it. In the setting, such an address has a
+    /// `-` prefix.
     pub is_optional: bool,
 }
 
@@ -62,8 +63,8 @@ impl Addresses {
         self.iter().find(|address| !is_loopback(address.ip)).unwrap_or(self.first).ip
     }
 
-    /// The address for local programs to connect to: a loopback address if the list contains one, or contains
-    /// a wildcard such as `*`. Otherwise the first address.
+    /// The address for local programs to connect to: a loopback address if the list contains one or contains
+    /// a wildcard such as `*`, and otherwise the first address.
     pub fn local_ip(&self) -> IpAddr {
         let loopback = self.iter().find_map(|address| match address.ip {
             IpAddr::V4(Ipv4Addr::UNSPECIFIED) => Some(Ipv4Addr::LOCALHOST.into()),

@@ -85,7 +85,7 @@ pub enum ConfigError {
         /// The largest possible `maxclients`.
         possible: usize,
     },
-    /// Two settings contradict each other.
+    /// The combination of settings is invalid. The string explains why.
     #[error("{0}")]
     Contradiction(String),
     /// The file is not valid TOML.
@@ -98,7 +98,7 @@ pub enum ConfigError {
     /// The file could not be read or written.
     #[error("cannot access {path}: {source}", path = .path.display())]
     Access { path: PathBuf, source: std::io::Error },
-    /// CONFIG REWRITE without `--config`.
+    /// CONFIG REWRITE was sent to a node that was started without a config file.
     #[error("The server is running without a config file")]
     NoFile,
 }

@@ -3,7 +3,7 @@
 use std::fmt;
 
 /// Redis's flag letters in display order: the event classes, followed by the channel types `K` (keyspace) and
-/// `E` (keyevent). A letter's index is its bit in [`KeyEvents`].
+/// `E` (keyevent). A letter's index in this string is the number of its bit in [`KeyEvents`].
 const LETTERS: &str = "g$lshzxetdnKE";
 /// The alias `A` ("all") stands for this many letters at the start of [`LETTERS`].
 const ALIAS_LETTER_COUNT: usize = 10;

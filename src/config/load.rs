@@ -14,7 +14,8 @@ use super::table::{SETTINGS, Setting, find};
 /// Prefix of the environment variables that hold settings.
 pub const VARIABLE_PREFIX: &str = "GYRE_";
 
-/// Name of the flag and environment variable that give the path of the config file.
+/// The name under which the path of the config file is given: `--config` as a flag, and `GYRE_CONFIG` as an
+/// environment variable.
 const FILE_SETTING: &str = "config";
 
 /// Explicitly set values and their sources, by setting name.
@@ -69,7 +70,8 @@ impl Config {
 }
 
 /// The default worker count leaves one CPU core free for RocksDB's background work. If a worker had to share
-/// its core with a memtable flush, all of the worker's clients would wait for a scheduler time slice.
+/// its core with a memtable flush, all of the worker's clients would be delayed whenever the OS scheduler ran
+/// the flush instead of the worker.
 pub(super) fn workers_default() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| (cores.get() - 1).max(1))
 }
@@ -211,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_setting_is_rejected_with_its_source() {
+    fn the_error_for_an_unknown_setting_names_its_source() {
         assert_eq!(
             load_error(&[("prt", "1")], &[]),
             "unknown setting: --prt on the command line (did you mean port?)"
@@ -224,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_value_is_rejected_with_its_source_and_the_expected_format() {
+    fn the_error_for_a_bad_value_names_its_source_and_the_expected_format() {
         let text = load_error(&[("port", "many")], &[]);
         assert_eq!(text, "bad value for --port on the command line: 'many'; it must be a port, 0 to 65535");
         let text = load_error(&[], &[("GYRE_APPENDFSYNC", "hourly")]);
@@ -245,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_or_malformed_file_is_rejected_with_its_location() {
+    fn the_error_names_the_path_of_a_missing_file_or_the_line_of_a_syntax_error() {
         assert!(load_error(&[("config", "/nonexistent/g.toml")], &[]).contains("/nonexistent/g.toml"));
         let file = file("port = \n");
         let text = load_error(&[("config", file.path().to_str().unwrap())], &[]);
@@ -253,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_scales_all_caches_that_are_not_set_explicitly() {
+    fn the_memory_setting_determines_all_cache_sizes_that_are_not_set_explicitly() {
         let sizes = |flags: &[(&str, &str)]| {
             let config = load(flags, &[]).unwrap();
             (config.memtable_size, config.block_cache_size, config.row_cache_size)

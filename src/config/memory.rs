@@ -1,4 +1,5 @@
-//! Detects the available memory and divides the amount in the `memory` setting among caches and memtables.
+//! Detects how much memory is available, and divides the value of the `memory` setting among the caches and
+//! RocksDB's memtables.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,9 +10,9 @@ use super::Config;
 pub const MEMORY_MIN: usize = 32 << 20;
 /// Fixed overhead of a node in addition to caches and memtables, in bytes.
 const RESERVE_BYTES: usize = 128 << 20;
-/// By default, `memory` is the available memory minus [`RESERVE_BYTES`], divided by this. The other half is
-/// left for transient allocations (clients, messages, flushes, compactions), allocator overhead and the OS
-/// page cache.
+/// By default, `memory` is the available memory minus [`RESERVE_BYTES`], divided by this. The rest is left
+/// for transient allocations (clients, messages, flushes, compactions), allocator overhead and the OS page
+/// cache.
 const DEFAULT_MEMORY_DIVISOR: usize = 2;
 /// Assumed physical memory if the OS does not report it, in bytes.
 const ASSUMED_MACHINE_BYTES: usize = 2 << 30;
@@ -22,11 +23,12 @@ const MEMTABLE_COUNT_MAX: usize = 3;
 /// Maximum derived size of a memtable, in bytes. Larger memtables do not speed up writes, and slow down crash
 /// recovery.
 const MEMTABLE_MAX: usize = 64 << 20;
-/// The key filter, which records which keys exist, takes the row cache's size divided by this, in addition to
-/// the row cache itself.
+/// The size of the key filter (a Bloom filter of all stored keys) is the row cache's size divided by this.
+/// The filter's memory is not part of `row-cache-size`.
 const KEY_FILTER_DIVISOR: usize = 32;
-/// The access statistics that eviction uses may take the size of the data divided by this. They need 8 bytes
-/// per key, which fits if a key and its value take 128 bytes on average.
+/// The memory for the access statistics, from which eviction chooses its keys, is the smaller of `max-data`
+/// and `memory`, divided by this. The statistics need 8 bytes per key, so a sixteenth of the data size is
+/// enough if a key and its value take at least 128 bytes on average.
 const ACCESS_TRACKING_DIVISOR: usize = 16;
 /// The memory budget for requests in progress is `memory` divided by this. The budget is not part of
 /// `memory`, but comes on top of it.
@@ -57,8 +59,8 @@ impl Config {
         self.row_cache_size = caches / 3 * 2 / (1 + KEY_FILTER_DIVISOR) * KEY_FILTER_DIVISOR;
     }
 
-    /// The size of the per-key access statistics, in bytes, if the eviction policy needs them. Not included
-    /// in `memory`.
+    /// The memory for the per-key access statistics, in bytes. It is used only if the eviction policy needs
+    /// the statistics, and is not included in `memory`.
     pub fn access_tracking_bytes(&self) -> usize {
         (self.max_data.min(self.memory) / ACCESS_TRACKING_DIVISOR).max(1 << 20)
     }
@@ -71,7 +73,7 @@ impl Config {
     }
 
     /// Total size limit of caches and memtables, in bytes. Equals `memory` unless one of the sizes was set
-    /// explicitly. Includes the key filter, which records which keys exist.
+    /// explicitly. Includes the key filter (see [`KEY_FILTER_DIVISOR`]).
     pub fn total_cache_bytes(&self) -> usize {
         [
             MEMTABLE_COUNT_MAX * self.memtable_size,
@@ -84,6 +86,7 @@ impl Config {
     }
 }
 
+/// Implements [`available`]. `read` returns the contents of a file; tests pass a fake.
 fn available_from(read: &dyn Fn(&Path) -> Option<String>) -> usize {
     let machine = read(Path::new("/proc/meminfo")).and_then(|text| {
         let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
@@ -97,8 +100,8 @@ fn available_from(read: &dyn Fn(&Path) -> Option<String>) -> usize {
 
 /// Paths of the memory limit files of the cgroups named in `groups` (the contents of `/proc/self/cgroup`) and
 /// of their ancestors. In a container without a cgroup namespace, `groups` contains the host's paths, which
-/// do not exist in the container. The container's own cgroup is mounted as the root there, so its limit is
-/// found as that of the last ancestor.
+/// do not exist in the container. The container's limit is still found, because its own cgroup is mounted as
+/// the root cgroup, which is an ancestor of every path.
 fn limit_files(groups: &str) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for line in groups.lines() {

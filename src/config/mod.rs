@@ -1,4 +1,5 @@
-//! Server configuration: one struct, one table of settings, four sources.
+//! Server configuration. The struct [`Config`] holds the values of all settings. They come from four sources:
+//! flags, environment variables, the config file and the defaults.
 //!
 //! A setting has the same name everywhere: the flag `--max-clock-drift`, the environment variable
 //! `GYRE_MAX_CLOCK_DRIFT`, the TOML key `max-clock-drift` and the `CONFIG` parameter `max-clock-drift`. Flags
@@ -58,11 +59,13 @@ pub struct Config {
     pub port: u16,
     /// The TLS client port; 0 = disabled.
     pub tls_port: u16,
-    /// The configured addresses of the peer port, if any. [`peer_bind`] returns the effective ones.
+    /// The addresses on which the node listens for peers, if set explicitly. The function [`peer_bind`]
+    /// returns the addresses that are actually used.
     pub peer_bind: Option<Addresses>,
     /// The peer port. Defaults to [`Config::client_port`] + 10,000.
     pub peer_port: u16,
-    /// Peer addresses of the seed nodes, used to discover the cluster. May include this node's own address.
+    /// The addresses (host and peer port) of the seed nodes, which this node contacts to find its cluster.
+    /// May include this node's own address.
     pub seeds: Vec<Endpoint>,
     /// Replicas per key, used only when this node bootstraps a new cluster. Afterward the replication factor
     /// in the cluster's topology applies.
@@ -77,7 +80,7 @@ pub struct Config {
     pub announce_port: Option<u16>,
     /// The TLS port advertised to clients.
     pub announce_tls_port: Option<u16>,
-    /// The host advertised to peers. Defaults to the peer port's bind address.
+    /// The host advertised to peers. Defaults to an address on which the peer port listens.
     pub announce_peer_host: Option<String>,
     /// The peer port advertised to peers.
     pub announce_peer_port: Option<u16>,
@@ -89,7 +92,7 @@ pub struct Config {
     pub cluster_secret_secondary: SecretString,
     /// The clients' password; empty when unset.
     pub requirepass: SecretString,
-    /// Accept only loopback clients while no password is set.
+    /// Whether only loopback clients are accepted while no password is set.
     pub protected_mode: bool,
     /// This node's PEM certificate chain, leaf first. Empty when unset, like `tls_key_file` and
     /// `tls_ca_cert_file`.
@@ -122,8 +125,8 @@ pub struct Config {
     pub block_cache_size: usize,
     /// Size of the row cache, which holds the latest rows of keys.
     pub row_cache_size: usize,
-    /// Free disk space below which all writes except deletes are rejected; 0 = a tenth of the disk, at most 2
-    /// GiB.
+    /// Free disk space below which all writes except deletes are rejected; 0 = a tenth of the disk, but at
+    /// most 2 GiB.
     pub disk_reserve: usize,
     /// Limit on the total size of keys and values; 0 = no limit.
     pub max_data: usize,
@@ -135,7 +138,7 @@ pub struct Config {
     pub client_query_buffer_limit: usize,
     /// Limits on a client's unread replies.
     pub client_output_buffer_limit: OutputLimits,
-    /// Idle clients are closed after this long; 0 = never.
+    /// A client connection is closed after it has been idle for this long; 0 = never.
     pub timeout_seconds: u64,
     /// Seconds between TCP keepalive probes; 0 = disabled.
     pub tcp_keepalive_seconds: u64,
@@ -153,17 +156,18 @@ pub struct Config {
     pub hint_replay_rate: u32,
     /// Seconds between passes of the expiry sweeper.
     pub ttl_sweep_interval_seconds: u64,
-    /// Maximum staleness of a client-side cache entry, in milliseconds.
+    /// Maximum time for which a value in a client's cache may be out of date before it is invalidated.
     pub tracking_staleness_ms: u64,
     /// Maximum number of client-side cache entries that this node tracks.
     pub tracking_table_max_keys: usize,
     /// The keyspace notifications to publish.
     pub notify_keyspace_events: KeyEvents,
-    /// Minimum age of a tombstone before GC, in seconds. In addition, all replicas must have confirmed that
-    /// they have the tombstone. `None` unless set explicitly; see [`Config::tombstone_grace_seconds()`].
+    /// Minimum time for which a tombstone is kept. Even after that time, tombstone GC removes it only once
+    /// all replicas have confirmed that they have it. `None` unless set explicitly; see
+    /// [`Config::tombstone_grace_seconds()`].
     pub tombstone_grace_seconds: Option<u64>,
-    /// Seconds between anti-entropy sessions with each peer; 0 = only on request, and for slots marked for
-    /// repair.
+    /// Seconds between anti-entropy sessions with each peer; 0 = sessions run only on request, or when a slot
+    /// has been marked for repair.
     pub repair_interval_seconds: u64,
     /// Rate limit of anti-entropy, in records per second sent and received by this node.
     pub repair_rate: u32,
@@ -171,7 +175,8 @@ pub struct Config {
     pub streaming_rate: u32,
     /// Seconds of downtime after which a node is removed and its data re-replicated; 0 = never.
     pub replace_after_seconds: u64,
-    /// The phi accrual failure detector's threshold, above which a peer is considered down.
+    /// The suspicion level (phi) above which the phi accrual failure detector marks a peer as down. Phi grows
+    /// in proportion to the time since the peer's last heartbeat.
     pub phi_threshold: f64,
     /// Milliseconds between gossip rounds.
     pub gossip_interval_ms: u64,
@@ -183,7 +188,9 @@ pub struct Config {
     pub tls_http_port: u16,
     pub log_level: LogLevel,
     pub log_format: LogFormat,
-    /// Maximum clock skew. A peer's message is rejected if its timestamp is further ahead than this.
+    /// Maximum tolerated offset between the clocks of nodes. Despite the name, it is not a rate of drift. If
+    /// this node's clock differs from the time of the majority by more than this, the node uses the
+    /// majority's time. A peer's message is rejected if its timestamp is more than this far in the future.
     pub max_clock_drift_ms: u64,
     /// How long the coordinator waits for replicas before it replies `-TIMEOUT`.
     pub request_timeout_ms: u64,
@@ -193,15 +200,16 @@ pub struct Config {
     pub script_timeout_ms: u64,
     /// Number of virtual nodes (ring tokens) of this node.
     pub vnodes: usize,
-    /// How long the set of new nodes must be stable before they bootstrap a cluster.
+    /// Before new nodes form a cluster, the set of nodes that they have discovered must stay unchanged for
+    /// this long.
     pub bootstrap_settle_ms: u64,
-    /// Commands slower than this many microseconds enter SLOWLOG; 0 = all, negative = none.
+    /// Commands that take at least this long are recorded in SLOWLOG; 0 = all commands, negative = none.
     pub slowlog_log_slower_than_micros: i64,
     /// Maximum number of SLOWLOG entries.
     pub slowlog_max_len: usize,
     /// Maximum number of `ACL LOG` entries.
     pub acllog_max_len: usize,
-    /// Events at least this slow are recorded for LATENCY; 0 = disabled.
+    /// Events that take at least this long are recorded for the LATENCY commands; 0 = disabled.
     pub latency_monitor_threshold_ms: u64,
     /// Number of client connections that the open file limit allows, determined at startup.
     pub maxclients_limit: usize,
@@ -320,13 +328,13 @@ impl Config {
         if self.port == 0 { self.tls_port } else { self.port }
     }
 
-    /// Whether peer connections have a dedicated CA.
+    /// Whether node certificates are verified with a separate CA (`tls-cluster-ca-cert-file`).
     pub fn has_cluster_ca(&self) -> bool {
         !self.tls_cluster_ca_cert_file.as_os_str().is_empty()
     }
 
     /// Whether peers must present a credential that clients do not have: the cluster secret, or a certificate
-    /// from the dedicated CA.
+    /// from the separate CA for nodes.
     pub fn has_peer_authentication(&self) -> bool {
         !self.cluster_secret.is_empty() || self.tls_cluster && self.has_cluster_ca()
     }
@@ -343,8 +351,8 @@ impl Config {
         self.tls_port != 0 || self.tls_http_port != 0 || self.tls_cluster
     }
 
-    /// The effective HTTP port, or `None` if HTTP is disabled or the default port is out of range or used by
-    /// another listener.
+    /// The effective HTTP port, or `None` if HTTP is disabled. If `http-port` is not set, HTTP is also
+    /// disabled when the default port would exceed 65535 or is one of this node's other ports.
     pub fn http_port(&self) -> Option<u16> {
         let port = self.http_port.or_else(|| self.client_port().checked_add(HTTP_PORT_OFFSET));
         let others = [self.tls_port, self.peer_port, self.tls_http_port];

@@ -42,16 +42,17 @@ impl Config {
         }
     }
 
-    /// Whether the file's `item` already parses to the value `text`, perhaps in another notation (`64mb`).
+    /// Whether the file's `item` already parses to the value `text`, perhaps in another notation, such as
+    /// `1kb` for `1024`.
     fn has_value(&self, setting: &Setting, item: &Item, text: &str) -> bool {
         let mut parsed = Config::default();
         let written = item_text(item).and_then(|item| (setting.write)(&mut parsed, &item));
         written.is_some() && (setting.read)(&parsed) == text
     }
 
-    /// Whether the setting has its default value. Some defaults derive from other settings or from the
-    /// machine, and if they were written to the file, they would no longer adapt when those settings or the
-    /// machine change.
+    /// Whether the setting has its default value. Some defaults are computed from other settings or from the
+    /// machine's resources. Such a default must not be written to the file, because the value would then stay
+    /// fixed when those settings or resources change.
     fn is_default(&self, setting: &Setting) -> bool {
         let is_same_as = |other: &Config| (setting.read)(self) == (setting.read)(other);
         match setting.name {

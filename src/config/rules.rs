@@ -1,4 +1,4 @@
-//! Validation across settings, and protected mode.
+//! Checks combinations of settings, and decides which clients are rejected in protected mode.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -24,8 +24,8 @@ pub fn protected_mode_denies(config: &Config, client_ip: IpAddr) -> bool {
     config.protected_mode && config.requirepass.is_empty() && !is_loopback(client_ip)
 }
 
-/// The effective addresses of the peer port: `peer-bind`, or else `bind`. The peer port gives read and write
-/// access to all data, so it is restricted to loopback unless peers are authenticated. Without
+/// The addresses on which the node listens for peers: `peer-bind`, or else `bind`. The peer port gives read
+/// and write access to all data, so it is restricted to loopback unless peers are authenticated. Without
 /// authentication, a non-loopback `bind` is replaced with 127.0.0.1, and a non-loopback `peer-bind` is an
 /// error.
 pub fn peer_bind(config: &Config) -> Result<Addresses, ConfigError> {
@@ -48,7 +48,7 @@ pub(super) fn check(config: &Config) -> Result<(), ConfigError> {
     }
     if config.client_port() == 0 {
         return Err(ConfigError::Contradiction(
-            "port is 0, so there is no client port; set port or tls-port".into(),
+            "port and tls-port are both 0, so clients cannot connect; set one of them".into(),
         ));
     }
     if config.peer_port == 0 {
@@ -77,7 +77,7 @@ pub(super) fn check(config: &Config) -> Result<(), ConfigError> {
             .find(|seed| seed.host.parse::<IpAddr>().is_ok_and(|address| !is_loopback(address)));
         if let Some(seed) = remote {
             return Err(ConfigError::Contradiction(format!(
-                "seed {seed} is on another machine, which needs a cluster-secret on every node: without one the \
+                "seed {seed} is on another machine, so every node needs a cluster-secret: without one, the \
                  peer port is bound to loopback only"
             )));
         }
@@ -85,10 +85,12 @@ pub(super) fn check(config: &Config) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// Checks that TLS has a certificate and key, and a CA wherever certificates are verified.
+/// Checks the TLS settings. If TLS is used, a certificate and a key must be configured. If the certificates
+/// of clients or peers are verified, a CA must be configured too.
 fn check_tls(config: &Config) -> Result<(), ConfigError> {
     if config.has_cluster_ca() && !config.tls_cluster {
-        return Err(ConfigError::Contradiction("tls-cluster-ca-cert-file needs tls-cluster yes".into()));
+        let text = "tls-cluster-ca-cert-file can be used only if tls-cluster is set to yes";
+        return Err(ConfigError::Contradiction(text.into()));
     }
     if config.has_cluster_ca() && config.tls_cluster_ca_cert_file == config.tls_ca_cert_file {
         let text = "tls-cluster-ca-cert-file must differ from tls-ca-cert-file, or any client could authenticate as a node";
@@ -105,7 +107,7 @@ fn check_tls(config: &Config) -> Result<(), ConfigError> {
             &config.tls_ca_cert_file,
             ", because tls-cluster is enabled",
         ),
-        (verifies_clients, "tls-ca-cert-file", &config.tls_ca_cert_file, ", or tls-auth-clients no"),
+        (verifies_clients, "tls-ca-cert-file", &config.tls_ca_cert_file, ", unless tls-auth-clients is no"),
     ];
     match needed.iter().find(|(is_needed, _, path, _)| *is_needed && path.as_os_str().is_empty()) {
         Some((_, name, _, hint)) => Err(ConfigError::Contradiction(format!("TLS needs {name}{hint}"))),
@@ -189,12 +191,12 @@ mod tests {
     }
 
     #[test]
-    fn tls_needs_its_files() {
+    fn a_missing_tls_file_setting_is_named_in_the_error() {
         let mut config = Config { tls_port: 6380, ..Config::default() };
         let error_of = |config: &Config| check(config).err().map(|error| error.to_string());
         assert_eq!(error_of(&config).as_deref(), Some("TLS needs tls-cert-file"));
         (config.tls_cert_file, config.tls_key_file) = ("crt".into(), "key".into());
-        assert!(error_of(&config).unwrap().ends_with("or tls-auth-clients no"));
+        assert!(error_of(&config).unwrap().ends_with("unless tls-auth-clients is no"));
         config.tls_auth_clients = TlsClientAuth::No;
         assert_eq!(error_of(&config), None);
         config.tls_cluster = true;

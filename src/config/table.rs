@@ -20,7 +20,7 @@ pub struct Setting {
     pub name: &'static str,
     /// The placeholder for the value in the help text.
     pub value_name: &'static str,
-    /// One line of help.
+    /// The help text, which `gyre server --help` and docs/configuration.md show.
     pub help: &'static str,
     /// A description of the valid values, for the error message "bad value for …; it must be {expected}".
     pub expected: &'static str,
@@ -104,36 +104,40 @@ pub static SETTINGS: &[Setting] = &[
     plain!("peer-port" "PORT" "a port, 1 to 65535" start, "Port for connections from other nodes",
         peer_port, show, port),
     setting!("peer-bind" "ADDR …" "a list of addresses in the format of bind" start,
-        "Addresses to listen on for other nodes; defaults to bind if cluster-secret is set, and to loopback otherwise",
+        "Addresses to listen on for other nodes; defaults to the addresses in bind if cluster-secret is set, \
+         and to loopback otherwise",
         |config| optional(&config.peer_bind),
         |config, text| { config.peer_bind = or_unset(text, Addresses::parse)?; Some(()) }),
     plain!("seeds" "HOST:PORT,…" "a list of host:port, separated by commas" start,
-        "Peer addresses of the seed nodes, used to discover the cluster", seeds, show_list, seeds),
+        "Addresses (host and peer port) of the seed nodes, which this node contacts to find its cluster",
+        seeds, show_list, seeds),
     plain!("replication-factor" "N" "a number from 1 to 7" start,
-        "Number of replicas of each key, applied at cluster bootstrap; change it later with gyre topology set", replication_factor, show,
-        |text| integer_in_range(text, 1, gyre_cluster::level::REPLICAS_MAX)),
+        "Number of replicas of each key when a new cluster is formed; change it later with gyre topology set",
+        replication_factor, show, |text| integer_in_range(text, 1, gyre_cluster::level::REPLICAS_MAX)),
     setting!("node-id" "HEX" "16 hex digits, not all zero, or the 40-digit form that gyre status shows" start,
         "Node ID; if unset, a random one is generated at the first start",
         |config| optional(&config.node_id),
         |config, text| { config.node_id = or_unset(text, |text| text.parse().ok())?; Some(()) }),
     plain!("rack" "NAME" "a name without spaces, 64 bytes at most" start,
-        "Failure domain; replicas are spread over distinct racks", rack, show, rack),
+        "This node's failure domain; the replicas of a key are placed in different racks", rack, show, rack),
     setting!("announce-host" "HOST" "a host name or an IP address" start,
-        "Host advertised to clients; defaults to the bind address",
+        "Host that clients are told to connect to; defaults to an address from bind",
         |config| optional(&config.announce_host),
         |config, text| { config.announce_host = or_unset(text, host)?; Some(()) }),
-    setting!("announce-port" "PORT" "a port, 1 to 65535" start, "Client port advertised to clients",
+    setting!("announce-port" "PORT" "a port, 1 to 65535" start,
+        "Port that clients are told to connect to, if it differs from the client port (as behind NAT)",
         |config| optional(&config.announce_port),
         |config, text| { config.announce_port = or_unset(text, port)?; Some(()) }),
     setting!("announce-tls-port" "PORT" "a port, 1 to 65535" start,
-        "TLS port advertised to clients",
+        "TLS port that clients are told to connect to, if it differs from tls-port",
         |config| optional(&config.announce_tls_port),
         |config, text| { config.announce_tls_port = or_unset(text, port)?; Some(()) }),
     setting!("announce-peer-host" "HOST" "a host name or an IP address" start,
-        "Host advertised to other nodes; defaults to the peer port's bind address",
+        "Host that other nodes are told to connect to; defaults to an address from peer-bind or bind",
         |config| optional(&config.announce_peer_host),
         |config, text| { config.announce_peer_host = or_unset(text, host)?; Some(()) }),
-    setting!("announce-peer-port" "PORT" "a port, 1 to 65535" start, "Peer port advertised to other nodes",
+    setting!("announce-peer-port" "PORT" "a port, 1 to 65535" start,
+        "Port that other nodes are told to connect to, if it differs from peer-port",
         |config| optional(&config.announce_peer_port),
         |config, text| { config.announce_peer_port = or_unset(text, port)?; Some(()) }),
     plain!("cluster-name" "NAME" "a name without spaces, 1 to 64 bytes" start,
@@ -150,8 +154,8 @@ pub static SETTINGS: &[Setting] = &[
         protected_mode, show_flag, yes_no),
     plain!("tls-cert-file" "FILE" "a file" runtime, "This node's certificate, followed by any intermediate certificates (PEM)",
         tls_cert_file, show_path, path),
-    plain!("tls-key-file" "FILE" "a file" runtime, "Private key of tls-cert-file (PEM, unencrypted)",
-        tls_key_file, show_path, path),
+    plain!("tls-key-file" "FILE" "a file" runtime,
+        "Private key of the certificate in tls-cert-file (PEM, unencrypted)", tls_key_file, show_path, path),
     plain!("tls-ca-cert-file" "FILE" "a file" runtime, "One or more trusted CA certificates (PEM)",
         tls_ca_cert_file, show_path, path),
     plain!("tls-auth-clients" "yes|no|optional" "one of the following: 'yes', 'no', 'optional'" runtime,
@@ -161,7 +165,8 @@ pub static SETTINGS: &[Setting] = &[
         "Use mutual TLS between nodes; must be the same on all nodes", tls_cluster,
         show_flag, yes_no),
     plain!("tls-cluster-ca-cert-file" "FILE" "a file" start,
-        "Separate CA for node certificates; between nodes, it replaces tls-ca-cert-file and makes cluster-secret unnecessary",
+        "Certificate of a separate CA that signs only node certificates (PEM). If it is set, nodes verify \
+         each other with this CA instead of tls-ca-cert-file, and need no cluster-secret",
         tls_cluster_ca_cert_file, show_path, path),
     plain!("maxclients" "N" "between 1 and 1000000 inclusive" runtime, "Maximum number of client connections", maxclients, show,
         |text| integer_in_range(text, 1, 1_000_000)),
@@ -174,7 +179,8 @@ pub static SETTINGS: &[Setting] = &[
         appendfsync, show_fsync, fsync),
     // `memory` must precede the sizes derived from it, so that explicit sizes override the derived ones.
     setting!("memory" "SIZE" "a size of at least 32mb, such as 4gb" start,
-        "Total memory for caches and memtables; determines the defaults of memtable-size, block-cache-size and row-cache-size",
+        "Total memory for caches and RocksDB memtables (write buffers); determines the defaults of \
+         memtable-size, block-cache-size and row-cache-size",
         |config| config.memory.to_string(),
         |config, text| { config.set_memory(size_at_least(text, MEMORY_MIN)?); Some(()) }),
     plain!("memtable-size" "SIZE" "a size of at least 1mb, such as 64mb" start, "Size of one RocksDB memtable",
@@ -182,17 +188,20 @@ pub static SETTINGS: &[Setting] = &[
     plain!("block-cache-size" "SIZE" "a size of at least 1mb, such as 128mb" start, "Size of RocksDB's block cache",
         block_cache_size, show, |text| size_at_least(text, 1 << 20)),
     plain!("row-cache-size" "SIZE" "a size such as 256mb; 0 turns the cache off" start,
-        "Size of the row cache; the filter that records which keys exist takes an additional 1/32 of this size", row_cache_size, show, size),
+        "Size of the row cache, which keeps frequently used keys in memory. A Bloom filter of all stored \
+         keys takes an additional 1/32 of this size",
+        row_cache_size, show, size),
     plain!("disk-reserve" "SIZE" "a size such as 2gb; 0 means 10% of the disk, at most 2gb" runtime,
-        "Free disk space below which the node rejects all writes except deletes; it warns at twice this value. 0 means 10% of the disk, \
-         at most 2 GiB",
+        "Free disk space below which the node rejects all writes except deletes. The node warns when less \
+         than twice this amount is free. 0 means 10% of the disk, but at most 2 GiB",
         disk_reserve, show, size),
     plain!("max-data" "SIZE" "a size such as 100gb; 0 means no limit" runtime,
         "Maximum size of the keys and values on this node, before compression; 0 means no limit", max_data, show, size),
     plain!("maxmemory-policy" "POLICY"
         "noeviction, allkeys-lru, allkeys-lfu, allkeys-random, volatile-lru, volatile-lfu, volatile-random or volatile-ttl"
-        runtime, "Eviction policy that applies when max-data is reached; the names are those of Redis", maxmemory_policy,
-        |policy: &EvictionPolicy| policy.name().into(), EvictionPolicy::parse),
+        runtime,
+        "Which keys are evicted when the data size reaches max-data; the policies are named as in Redis",
+        maxmemory_policy, |policy: &EvictionPolicy| policy.name().into(), EvictionPolicy::parse),
     plain!("proto-max-bulk-len" "SIZE" "a size from 1mb to 2gb" runtime,
         "Maximum length of a request argument, and of a string that a command produces", proto_max_bulk_len, show,
         |text| size_at_least(text, 1 << 20).filter(|bytes| *bytes as u64 <= STRING_BYTES_MAX)),
@@ -200,8 +209,9 @@ pub static SETTINGS: &[Setting] = &[
         "Maximum size of the requests buffered for a client that is not reading its replies", client_query_buffer_limit, show,
         |text| size_at_least(text, 1 << 20)),
     setting!("client-output-buffer-limit" "LIMITS" "'<class> <hard size> <soft size> <soft seconds>', where the class is normal or pubsub"
-        runtime, "Limits on a client's unread replies, beyond which its connection is closed",
-    |config| config.client_output_buffer_limit.to_string(),
+        runtime,
+        "Limits on the size of a client's unread replies; a client that exceeds them is disconnected",
+        |config| config.client_output_buffer_limit.to_string(),
     |config, text| {
         config.client_output_buffer_limit = config.client_output_buffer_limit.parse(text)?;
         Some(())
@@ -217,70 +227,86 @@ pub static SETTINGS: &[Setting] = &[
     plain!("write-consistency" "LEVEL" "one, quorum or all" runtime,
         "Default consistency level of writes; a connection can override it", write_consistency, show_level, level),
     plain!("quorum-mode" "MODE" "sloppy or strict" runtime,
-        "Default quorum mode; under sloppy, fallback nodes replace replicas that are down. A connection can override it", quorum_mode,
-        |mode: &QuorumMode| mode.name().to_ascii_lowercase(), quorum_mode),
+        "Default quorum mode, which a connection can override: sloppy (other nodes stand in for replicas \
+         that are down) or strict (only the key's own replicas count)",
+        quorum_mode, |mode: &QuorumMode| mode.name().to_ascii_lowercase(), quorum_mode),
     plain!("tracking-staleness-ms" "MS" "a number of milliseconds from 100 to 60000" runtime,
-        "Maximum staleness of a client-side cache entry (CLIENT TRACKING)", tracking_staleness_ms, show,
-        |text| integer_in_range(text, 100, 60_000)),
+        "Maximum time for which a value in a client's cache (CLIENT TRACKING) may be out of date before the \
+         client receives an invalidation",
+        tracking_staleness_ms, show, |text| integer_in_range(text, 100, 60_000)),
     plain!("tracking-table-max-keys" "N" "a number from 1 to 1000000000" runtime,
         "Maximum number of client-side cache entries that this node tracks", tracking_table_max_keys, show,
         |text| integer_in_range(text, 1, 1_000_000_000)),
     plain!("notify-keyspace-events" "CLASSES" "a combination of the letters Ag$lshzxetdnKE" runtime,
         "Keyspace notifications that this node publishes, given as Redis's flag letters", notify_keyspace_events, show, KeyEvents::parse),
     plain!("hint-window" "SECONDS" "a number of seconds" runtime,
-        "How long a node may be down before hints are no longer stored for it; capped at half of tombstone-grace",
+        "How long a node may be down before other nodes stop storing hints (notes of the writes that it \
+         missed) for it; capped at half of tombstone-grace",
         hint_window_seconds, show, seconds),
     plain!("max-hint-bytes" "SIZE" "a size such as 256mb; 0 disables hints" runtime,
-        "Maximum total size of the hints on this node; beyond it, missed writes are left to anti-entropy", max_hint_bytes,
-        show, size),
+        "Maximum total size of the hints on this node; further hints are dropped, and anti-entropy delivers \
+         the missed writes instead",
+        max_hint_bytes, show, size),
     plain!("hint-replay-rate" "N" "a number of keys per second from 1 to 1000000" runtime,
-        "Rate limit of hinted handoff in keys per second; it applies to what each node sends, and to the total that each node receives", hint_replay_rate, show,
-        |text| integer_in_range(text, 1, 1_000_000)),
+        "Rate limit of hinted handoff, in keys per second. No node sends faster than this, and no node \
+         receives faster than this from all other nodes combined",
+        hint_replay_rate, show, |text| integer_in_range(text, 1, 1_000_000)),
     plain!("ttl-sweep-interval" "SECONDS" "a number of seconds from 1 to 86400" runtime,
         "Interval between passes of the expiry sweeper, which frees the values of expired keys", ttl_sweep_interval_seconds, show,
         |text| integer_in_range(text, 1, 86_400)),
     setting!("tombstone-grace" "SECONDS" "a number of seconds from 10 to 315360000" runtime,
-        "Minimum age of a tombstone before GC, and maximum downtime before a node must rejoin empty; must be the same on all nodes",
+        "Minimum time for which a tombstone (the record of a deletion) is kept. A node that is down for \
+         longer must rejoin with an empty store. Must be the same on all nodes",
         |config| config.tombstone_grace_seconds().to_string(),
         |config, text| { config.tombstone_grace_seconds = Some(integer_in_range(text, 10, 315_360_000)?); Some(()) }),
     plain!("repair-interval" "SECONDS" "a number of seconds; 0 means never" runtime,
-        "Interval between anti-entropy sessions with each peer; with 0, sessions run only on request and after a hint was dropped",
+        "Interval between anti-entropy sessions with each peer; 0 disables periodic sessions, so that one \
+         runs only on request (gyre repair) or after a hint was dropped",
         repair_interval_seconds, show, seconds),
     plain!("repair-rate" "N" "a number of records per second from 1 to 1000000" runtime,
-        "Rate limit of anti-entropy, in records per second that this node sends and receives", repair_rate, show,
-        |text| integer_in_range(text, 1, 1_000_000)),
+        "Maximum number of records per second that this node sends and receives for anti-entropy",
+        repair_rate, show, |text| integer_in_range(text, 1, 1_000_000)),
     plain!("streaming-rate" "N" "a number of records per second from 1 to 1000000" runtime,
-        "Rate limit of streaming during rebalancing, in records per second that this node sends and receives", streaming_rate, show,
-        |text| integer_in_range(text, 1, 1_000_000)),
+        "Maximum number of records per second that this node sends and receives during rebalancing",
+        streaming_rate, show, |text| integer_in_range(text, 1, 1_000_000)),
     plain!("replace-after" "SECONDS" "a number of seconds; 0 means never" runtime,
-        "Downtime after which a node is removed and its data re-replicated; 0 means never. Must be the same on all nodes",
+        "How long a node may be down before it is removed from the cluster and the remaining nodes \
+         re-replicate its data; 0 means never. Must be the same on all nodes",
         replace_after_seconds, show, seconds),
     plain!("phi-threshold" "PHI" "a number from 1 to 64" runtime,
-        "Phi accrual threshold above which a peer is marked down; while a peer is silent, phi rises by 1 every 2.3 mean heartbeat intervals",
+        "Suspicion level (phi) above which the failure detector marks a silent peer as down. A higher value \
+         tolerates a longer silence: with the default gossip-interval, 8 allows about 19 seconds without a \
+         heartbeat, and 16 allows twice as long",
         phi_threshold, show, |text: &str| text.parse().ok().filter(|phi| (1.0..=64.0).contains(phi))),
     plain!("gossip-interval" "MS" "a number of milliseconds from 10 to 60000" runtime,
         "Interval between gossip rounds; must be the same on all nodes", gossip_interval_ms, show,
         |text| integer_in_range(text, INTERVAL_MS_MIN, INTERVAL_MS_MAX)),
     plain!("client-mode" "MODE" "standalone or cluster" runtime,
-        "Server mode that HELLO and INFO report; CLUSTER commands work in both modes", client_mode,
-        |mode: &ClientMode| mode.name().to_string(), ClientMode::parse),
+        "Server mode that HELLO and INFO report (standalone or cluster); CLUSTER commands work in both modes",
+        client_mode, |mode: &ClientMode| mode.name().to_string(), ClientMode::parse),
     setting!("http-port" "PORT" "a port, 0 to 65535" start,
-        "HTTP port for /kv, /metrics and /healthz, on the bind addresses; 0 disables it. If unset, port + 1000 on loopback only",
-    |config| config.http_port().unwrap_or(0).to_string(),
+        "HTTP port for /kv, /metrics and /healthz; 0 disables HTTP. If this is set, the port is opened on \
+         the addresses in bind. Otherwise the node uses the client port + 1000, on loopback only",
+        |config| config.http_port().unwrap_or(0).to_string(),
     |config, text| { config.http_port = Some(text.parse().ok()?); Some(()) }),
     plain!("tls-http-port" "PORT" "a port, 0 to 65535" start,
-        "HTTPS port for the same endpoints as http-port, on the bind addresses; 0 disables it", tls_http_port, show, |text: &str| text.parse().ok()),
+        "HTTPS port for the same endpoints as http-port, opened on the addresses in bind; 0 disables HTTPS",
+        tls_http_port, show, |text: &str| text.parse().ok()),
     plain!("log-level" "LEVEL" "error, warn, info, debug or trace" runtime, "Log verbosity", log_level,
         |level: &LogLevel| level.name().to_string(), LogLevel::parse),
     plain!("log-format" "FORMAT" "text or json" start, "Format of log lines", log_format,
         |format: &LogFormat| format.name().to_string(), LogFormat::parse),
     plain!("max-clock-drift" "MS" "a number of milliseconds from 1 to 3600000" start,
-        "Maximum clock skew; a node whose clock is off by more uses the majority's time, and messages with a timestamp further ahead than this are rejected",
+        "Maximum tolerated offset between the clocks of nodes (not a rate of drift). If a node's clock \
+         differs from the time of the majority by more than this, the node uses the majority's time instead. \
+         A node also rejects messages whose timestamps are more than this far in the future",
         max_clock_drift_ms, show, |text| integer_in_range(text, 1, 3_600_000)),
     plain!("request-timeout-ms" "MS" "a number of milliseconds from 10 to 600000" start,
-        "How long the coordinator waits for replicas before it replies TIMEOUT", request_timeout_ms, show, |text| integer_in_range(text, 10, 600_000)),
+        "How long a request's coordinator waits for the replicas before it replies with a TIMEOUT error",
+        request_timeout_ms, show, |text| integer_in_range(text, 10, 600_000)),
     plain!("stall-timeout-ms" "MS" "a number of milliseconds from 100 to 600000" start,
-        "How long to wait for a peer whose connection makes no progress; other replicas are tried after 3/8 of this time",
+        "How long a request waits for a peer whose connection has stalled (transfers nothing although a \
+         response is due). New requests already avoid the peer after 3/8 of this time",
         stall_timeout_ms, show, |text| integer_in_range(text, 100, 600_000)),
     plain!("script-timeout-ms" "MS" "a number of milliseconds from 0 to 86400000" runtime,
         "How long a script or function may run before it is stopped and its writes are discarded; 0 means no limit",
@@ -289,8 +315,9 @@ pub static SETTINGS: &[Setting] = &[
         "Number of virtual nodes (ring tokens), which determines this node's share of the data", vnodes, show,
         |text| integer_in_range(text, 1, 4096)),
     plain!("bootstrap-settle-ms" "MS" "a number of milliseconds from 0 to 600000" start,
-        "How long the set of new nodes must be stable before they bootstrap a cluster", bootstrap_settle_ms, show,
-        |text| integer_in_range(text, 0, 600_000)),
+        "Before new nodes form a cluster, they wait until the set of nodes that they have discovered has not \
+         changed for this long",
+        bootstrap_settle_ms, show, |text| integer_in_range(text, 0, 600_000)),
     plain!("slowlog-log-slower-than" "MICROS" "between -1 and 9223372036854775807 inclusive" runtime,
         "Commands that take at least this long are recorded in SLOWLOG", slowlog_log_slower_than_micros, show,
         |text| integer_in_range(text, -1, i64::MAX)),
@@ -299,12 +326,12 @@ pub static SETTINGS: &[Setting] = &[
     plain!("acllog-max-len" "N" "between 0 and 1000000 inclusive" runtime, "Maximum number of ACL LOG entries", acllog_max_len, show,
         |text| integer_in_range(text, 0, 1_000_000)),
     plain!("latency-monitor-threshold" "MS" "between 0 and 9223372036854775807 inclusive" runtime,
-        "Events that take at least this long are recorded for LATENCY; 0 disables the monitor", latency_monitor_threshold_ms, show,
-        |text| integer_in_range(text, 0, i64::MAX.unsigned_abs())),
+        "Events that take at least this long are recorded for the LATENCY commands; 0 disables the recording",
+        latency_monitor_threshold_ms, show, |text| integer_in_range(text, 0, i64::MAX.unsigned_abs())),
 ];
 
-/// Calls `change`, which sets `port` or `tls-port`, and updates the peer port if it still has its derived
-/// default.
+/// Calls `change`, which sets `port` or `tls-port`. If the peer port had its default value (the client port
+/// plus [`PEER_PORT_OFFSET`]), recomputes it from the new client port.
 fn set_client_port(config: &mut Config, change: impl FnOnce(&mut Config)) {
     // 0 means that the derived port is out of range; `rules::check` then requires an explicit `peer-port`.
     let derived_port = |config: &Config| config.client_port().checked_add(PEER_PORT_OFFSET).unwrap_or(0);
@@ -358,7 +385,8 @@ fn optional<T: ToString>(value: &Option<T>) -> String {
     value.as_ref().map(T::to_string).unwrap_or_default()
 }
 
-/// Parses an optional setting. An empty string unsets it.
+/// Parses an optional setting. Returns `Some(None)` for an empty string, which unsets the setting, and `None`
+/// for an invalid value.
 fn or_unset<T>(text: &str, parse: impl Fn(&str) -> Option<T>) -> Option<Option<T>> {
     if text.is_empty() { Some(None) } else { parse(text).map(Some) }
 }
@@ -432,7 +460,7 @@ mod tests {
     use super::*;
 
     /// One valid and two invalid values for each setting. Secrets and file paths have no invalid values, so
-    /// their empty strings are placeholders, which the test skips.
+    /// their entries have empty strings in that position, which the test skips.
     const EXAMPLES: &[(&str, &str, [&str; 2])] = &[
         ("dir", "/var/lib/gyre", ["", ""]),
         ("bind", "10.0.0.1", ["host", "10.0.0"]),
@@ -544,7 +572,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_distinct_kebab_case() {
+    fn setting_names_are_unique_and_in_kebab_case() {
         let names: BTreeSet<&str> = SETTINGS.iter().map(|setting| setting.name).collect();
         assert_eq!(names.len(), SETTINGS.len());
         assert!(names.iter().all(|name| name.bytes().all(|b| b.is_ascii_lowercase() || b == b'-')));
@@ -552,7 +580,7 @@ mod tests {
     }
 
     #[test]
-    fn the_peer_port_is_derived_from_the_port_unless_set() {
+    fn the_peer_port_is_derived_from_the_client_port_unless_it_is_set() {
         let set = |config: &mut Config, name: &str, text: &str| (find(name).unwrap().write)(config, text);
         let mut config = Config::default();
         set(&mut config, "port", "7001");

@@ -71,8 +71,8 @@ pub struct OutputLimits {
 }
 
 impl Default for OutputLimits {
-    /// Redis's defaults. Normal clients need no limit: backpressure stops their commands while they are not
-    /// reading replies.
+    /// Redis's defaults. Normal clients need no limit, because the node stops executing a client's commands
+    /// while that client is not reading its replies.
     fn default() -> Self {
         OutputLimits {
             normal: OutputLimit { hard_bytes: 0, soft_bytes: 0, soft_seconds: 0 },
@@ -82,8 +82,9 @@ impl Default for OutputLimits {
 }
 
 impl OutputLimits {
-    /// Parses one or more groups of `class hard soft seconds`. Omitted classes keep the limits that they have
-    /// in `self`. Redis's `replica` class is accepted and ignored, because Gyre has no such clients.
+    /// Parses one or more groups of `class hard soft seconds`. A class that is not named keeps the limits
+    /// that it has in `self`. Redis's `replica` class is accepted and ignored, because Gyre has no such
+    /// clients.
     pub fn parse(self, text: &str) -> Option<OutputLimits> {
         let mut limits = self;
         let fields: Vec<&str> = text.split_whitespace().collect();
@@ -238,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_carry_an_optional_port() {
+    fn an_endpoint_is_a_host_with_an_optional_port() {
         let parse = |text| endpoint(text, 16379).map(|address| address.to_string());
         assert_eq!(parse("node-1:7000").as_deref(), Some("node-1:7000"));
         assert_eq!(parse("10.0.0.1").as_deref(), Some("10.0.0.1:16379"));
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn output_limits_change_only_the_classes_named() {
+    fn parsing_output_limits_changes_only_the_named_classes() {
         let limits = OutputLimits::default();
         let changed = limits.parse("pubsub 1mb 1k 5").unwrap();
         assert_eq!(changed.normal, limits.normal);

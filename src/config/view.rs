@@ -13,8 +13,8 @@ use super::table::{SETTINGS, Setting, find};
 use super::value::{ClientMode, LogLevel};
 
 /// Redis parameters that have a fixed value in Gyre. Setting one to that value succeeds; any other value
-/// fails. Otherwise a client that uses `save` to request a snapshot every minute, for example, would believe
-/// that Gyre takes them.
+/// fails. Accepting and ignoring other values would mislead clients. For example, a client that sets `save`
+/// to request a snapshot every minute would believe that Gyre takes those snapshots.
 const FIXED: &[(&str, &str)] = &[
     ("active-expire-effort", "1"),
     ("activedefrag", "no"),
@@ -73,8 +73,8 @@ const FIXED: &[(&str, &str)] = &[
 ];
 
 impl Config {
-    /// CONFIG GET for one glob pattern: lowercase names and their values, sorted by name. Never returns the
-    /// cluster secrets.
+    /// Implements CONFIG GET for one glob pattern. Returns the lowercase names of the matching parameters
+    /// with their values, sorted by name. Never returns the cluster secrets.
     pub fn get(&self, pattern: &str) -> Vec<(&'static str, String)> {
         let pattern = pattern.to_ascii_lowercase();
         let mut found = self.parameters();
@@ -83,7 +83,7 @@ impl Config {
         found
     }
 
-    /// CONFIG SET of one parameter. Nothing changes on an error.
+    /// Implements CONFIG SET for one parameter. Nothing changes on an error.
     pub fn set(&mut self, name: &str, value: &str) -> Result<(), ConfigError> {
         let setting = match self.parameter(name)? {
             Parameter::Fixed(_, fixed_value) if value == fixed_value => return Ok(()),
@@ -97,8 +97,9 @@ impl Config {
         Ok(())
     }
 
-    /// CONFIG SET of several parameters, applied atomically. Returns the new configuration for the caller to
-    /// publish. As in Redis, all names are validated before any value.
+    /// Implements CONFIG SET for several parameters, which are applied atomically. Returns a changed copy of
+    /// the configuration, which the caller must then make the node's current one. As in Redis, all names are
+    /// validated before any value.
     pub fn with_parameters(&self, pairs: &[(&str, &str)]) -> Result<Config, ConfigError> {
         let mut names = BTreeSet::new();
         for (name, _) in pairs {
@@ -232,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn config_set_changes_runtime_settings_and_remembers_them() {
+    fn config_set_changes_runtime_settings_and_records_which_ones_it_changed() {
         let mut config = Config::default();
         config.set("MaxClients", "7").unwrap();
         config.set("loglevel", "verbose").unwrap();
@@ -265,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn setting_a_fixed_parameter_to_its_value_succeeds() {
+    fn setting_a_fixed_parameter_to_its_current_value_succeeds() {
         let mut config = Config::default();
         config.set("save", "").unwrap();
         config.set("appendonly", "yes").unwrap();

@@ -1,5 +1,5 @@
-//! Cluster membership during bootstrap and join: installs the topology, sends it to each newly connected
-//! peer, and replies to join requests.
+//! The I/O for forming or joining a cluster. This module installs the topology (makes it the node's current
+//! one and stores it on disk), sends it to each newly connected peer, and replies to join requests.
 //!
 //! Later changes of the topology spread by gossip, because broadcasting each new topology to all peers would
 //! send gigabytes in a cluster of a thousand nodes.
@@ -32,9 +32,9 @@ pub(super) fn options(node: &Node) -> Result<BootstrapOptions, StorageError> {
     })
 }
 
-/// Makes this node a member of the cluster of `topology`, under its current address. If the node has lost its
-/// disk and reclaims its previous ID, `lost_incarnation` is the last incarnation number that the cluster
-/// knows for that ID. The node then continues with a higher number.
+/// Makes this node a member of the cluster that `topology` describes, and records the node's current address
+/// in the topology. If the node has lost its disk and reclaims its previous ID, `lost_incarnation` is the
+/// last incarnation number that the cluster knows for that ID. The node then continues with a higher number.
 pub(super) fn join(node: &Node, mut topology: Topology, lost_incarnation: Option<u64>) {
     if let Some(incarnation) = lost_incarnation {
         tracing::warn!(
@@ -102,7 +102,7 @@ pub(super) fn handle_message(worker: &Rc<Worker>, from: NodeId, link: LinkId, by
 
 fn send(tick: &mut Tick<'_>, to: NodeId, message: &BootstrapMessage) {
     let clock = tick.node.clock.now();
-    // Without a connection the message is dropped; it is retransmitted later.
+    // If there is no connection to `to`, the message is dropped. The bootstrap protocol sends it again later.
     tick.shell.outboxes.send(to, &Message::Bootstrap { bytes: &encoded(message) }, clock);
 }
 
@@ -112,9 +112,10 @@ fn encoded(message: &BootstrapMessage) -> Vec<u8> {
     bytes
 }
 
-/// Sends the topology to a newly connected `peer`. Gossip normally exchanges topologies that differ, but that
-/// does not work for an expired member or a node started from a stale data directory. The other nodes reject
-/// the messages of such a node until it has learned its status from the topology.
+/// Sends the topology to a newly connected `peer`. Normally, two nodes exchange their topologies when gossip
+/// shows that they differ. That does not work for an expired member or for a node that was started from a
+/// stale data directory, because the other nodes reject the messages of such a node until it has learned its
+/// status from the topology.
 pub(super) fn send_topology(worker: &Rc<Worker>, peer: &AuthenticatedPeer) {
     let topology = worker.node().topology.load();
     let Some(topology) = topology.as_ref() else { return };

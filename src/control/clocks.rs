@@ -1,4 +1,5 @@
-//! Log messages and operator warnings about clock skew.
+//! Log messages and operator warnings about clock skew, which is the offset between the wall clocks of two
+//! nodes. The setting `max-clock-drift` is the limit for that offset.
 
 use gyre_cluster::clock::HybridClock;
 use gyre_cluster::clock::agreement::{ClockState, ClockVerdict, Skew};
@@ -17,7 +18,8 @@ pub(super) fn log_verdict(verdict: ClockVerdict) {
     }
 }
 
-/// Logs that a peer's clock skew has exceeded the limit, or is back within it.
+/// Logs that a peer's clock skew has exceeded the limit, or is back within it. The log field `error_ms` is
+/// the maximum error of the measurement.
 pub(super) fn log_peer_skew(skew: &Skew, is_excessive: bool) {
     let (peer, error_ms) = (skew.peer, skew.error_us / 1_000);
     if is_excessive {
@@ -42,8 +44,8 @@ pub fn warnings(status: &ControlStatus, clock: &HybridClock, now: Now) -> Vec<St
     let ahead_ms = clock.ahead_ms(now.wall);
     if ahead_ms > drift_ms_max {
         lines.push(format!(
-            "this node has assigned timestamps {ahead_ms} ms in the future because its clock was wrong: peers may reject its messages \
-             until that time has passed"
+            "this node's clock was wrong, so the node has assigned timestamps that are still {ahead_ms} ms \
+             in the future: peers may reject its messages until that time has passed"
         ));
     }
     lines
@@ -54,12 +56,12 @@ fn explain(verdict: ClockVerdict) -> Option<String> {
     let offset = format_offset(verdict.correction_us.saturating_neg());
     match verdict.state {
         ClockState::Outvoted => Some(format!(
-            "this node's wall clock is {offset} those of most members: it uses their time for timestamps and expiry until the clock \
-             is corrected"
+            "this node's wall clock is {offset} those of most members: until the clock is corrected, the \
+             node uses the majority's time for timestamps and expiry"
         )),
         ClockState::Unconfirmed => Some(format!(
-            "this node's wall clock has jumped to {offset} the time expected from the monotonic clock, and too few members are reachable to \
-             confirm the new time: the node ignores the jump"
+            "this node's wall clock has jumped, and is now {offset} the expected time. The node ignores the \
+             jump, because too few members are reachable to confirm the new time"
         )),
         ClockState::Agreed | ClockState::Settling => None,
     }
@@ -80,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_untrusted_clock_is_explained() {
+    fn a_warning_explains_why_the_node_does_not_use_its_wall_clock() {
         let verdict =
             |state| ClockVerdict { state, correction_us: -3_600_000_000, ..ClockVerdict::default() };
         let text = explain(verdict(ClockState::Outvoted)).unwrap();
@@ -90,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_skew_is_reported_only_beyond_the_measurement_error() {
+    fn peer_skew_is_reported_only_if_it_exceeds_the_limit_plus_the_measurement_error() {
         let warning_count = |ahead_us| {
             let clock = ClockVerdict { state: ClockState::Agreed, ..ClockVerdict::default() };
             let skews = vec![Skew { peer: NodeId(1), ahead_us, error_us: 100_000 }];

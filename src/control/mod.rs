@@ -1,11 +1,12 @@
-//! The control plane's I/O shell: executes the effects of [`gyre_cluster::control`]. It runs on a dedicated
+//! The control plane's I/O shell. It passes inputs to the *core* (the pure state machine in
+//! [`gyre_cluster::control`]), and executes the effects that the core returns. The shell runs on a dedicated
 //! worker with no clients and its own peer connections, so a slow commit or a full queue never delays a
 //! heartbeat.
 //!
-//! When the failure detector suspects a silent peer, the connections to it are closed. Otherwise, after a
-//! network partition heals, the next TCP retransmission could be a minute away, and a peer whose process was
-//! paused would, on resuming, find minutes' worth of stale requests in its sockets. New connections recover
-//! immediately.
+//! When the failure detector *suspects* a silent peer (marks it as down), the connections to that peer are
+//! closed, for two reasons. After a network partition heals, an old connection could stay blocked for a
+//! minute until TCP's next retransmission, whereas a new connection works immediately. And a peer whose
+//! process was paused would, on resuming, find minutes' worth of stale requests in the old connections.
 
 mod bootstrap;
 pub mod clocks;
@@ -47,7 +48,7 @@ use crate::worker::maintenance;
 use crate::worker::node::{Node, wall_us};
 use crate::worker::tick::blocking;
 
-/// Interval at which the control plane's status snapshot is refreshed.
+/// Interval at which the control plane's status is copied to `Node::control`, where other threads read it.
 const STATUS_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a decommissioned node keeps serving its clients before it exits.
 const EXIT_DELAY: Duration = Duration::from_secs(10);
@@ -59,8 +60,8 @@ const BACKGROUND_WORKER: usize = 1;
 struct ControlShell {
     worker: Rc<Worker>,
     core: RefCell<Control>,
-    /// The ID and address of each node that was discovered during bootstrap, other than the seeds, and for
-    /// which a task already maintains a connection.
+    /// The IDs and addresses of the nodes, other than seeds, that were discovered during bootstrap. Each of
+    /// them already has a task that maintains a connection to it.
     dialed: RefCell<HashSet<(NodeId, String)>>,
     /// Wakes the timer task, because an input may have moved the next deadline earlier.
     timer_wakeup: Notify,
@@ -73,8 +74,8 @@ struct ControlShell {
 pub fn start(worker: &Rc<Worker>) {
     let node = worker.node();
     // A previous process may have stored a topology that marks this node as expired, and exited before it
-    // wrote the rejoin file (see `rejoin`). The check otherwise runs only when the topology changes, which
-    // might never happen.
+    // wrote the rejoin file (see `rejoin`). Check for that now, because the only other check runs when the
+    // topology changes, which might never happen.
     rejoin::start_if_expired(node);
     let mut effects = Vec::new();
     let (store, clock) = (Arc::clone(&node.store), Arc::clone(&node.clock));
@@ -335,9 +336,11 @@ impl ControlShell {
     }
 }
 
-/// Hinted handoff: sends the record of the hint's key to `target`.
+/// *Replays* a hint for hinted handoff: sends the record of the hint's key to `target`, the node that missed
+/// a write, and reports the result to the control plane.
 async fn replay(worker: Rc<Worker>, target: NodeId, hint: Hint) {
     if defer_to_anti_entropy(&worker.node().store, &hint).await {
+        // Anti-entropy will deliver the key, so report the hint as delivered, with an empty record.
         return worker.node().notify_control(ControlInput::Replayed {
             target,
             hint,
@@ -358,6 +361,7 @@ async fn replay(worker: Rc<Worker>, target: NodeId, hint: Hint) {
 /// If the hint's key is a collection that does not fit in memory, marks its slot for repair and returns
 /// `true`. Such a key is not handed off: anti-entropy sends the differences instead, page by page.
 async fn defer_to_anti_entropy(store: &Arc<Store>, hint: &Hint) -> bool {
+    // `Ok(None)` means that the key cannot be read from memory. Only then can it be too large.
     if !matches!(store.try_read_versions(hint.key()), Ok(None)) {
         return false;
     }
@@ -378,7 +382,8 @@ fn set_over_limit(node: &Node, is_over_limit: bool) {
     }
 }
 
-/// Evicts `victims`, in batches small enough not to delay the worker's clients noticeably.
+/// Evicts `victims`, the keys that were selected for eviction, in batches small enough not to delay the
+/// worker's clients noticeably.
 async fn evict(worker: Rc<Worker>, victims: Vec<EvictionSample>) {
     const BATCH_KEYS: usize = 512;
     let mut keys = 0;
@@ -438,9 +443,9 @@ async fn exit_after_decommission() {
 /// Fences every worker, so that it rejects requests that were routed by the ring of an epoch before `epoch`.
 /// Notifies the control plane once all previously accepted writes are stored.
 ///
-/// A worker cannot be fenced while a local operation or a peer still uses an older ring; with `is_forced`,
-/// peers are disregarded. If a worker cannot be fenced yet, there is no notification and the control plane
-/// retries.
+/// A worker cannot be fenced while a local operation or a peer still uses an older ring. With `is_forced`,
+/// only local operations prevent the fence. If a worker cannot be fenced yet, the control plane is not
+/// notified, and it tries again later.
 async fn fence(node: Arc<Node>, epoch: u64, is_forced: bool) {
     let (sender, mut results) = tokio::sync::mpsc::unbounded_channel();
     node.on_every_worker(move |worker| {
@@ -463,8 +468,8 @@ async fn fence(node: Arc<Node>, epoch: u64, is_forced: bool) {
     }
 }
 
-/// Stores `plan` in the topology, unless the topology already has it or a newer one. A plan describes the
-/// ring and the step of any ring transition in one epoch, as the owners have decided them by Paxos.
+/// Stores `plan` in the topology, unless the topology already has it or a newer one. A *plan* is what the
+/// owners decide by Paxos for one epoch: the ring and, during a ring transition, the current step.
 async fn install_plan(node: Arc<Node>, plan: Plan) {
     let (epoch, owners) = (plan.epoch, plan.layout.owners.len());
     let step = plan.phase().map_or("done", TransitionPhase::name);
@@ -535,15 +540,14 @@ fn log_event(node: &Node, event: &ControlEvent) {
             tracing::warn!(%peer, "rejected a malformed {description} message");
         }
         ControlEvent::PaxosFailed(proposal) => {
-            // The log field `empty` counts the owners that cannot vote, because they have restarted with an
-            // empty disk.
-            let empty =
+            // An owner that has restarted with an empty disk cannot vote.
+            let owners_with_empty_disks =
                 proposal.rejected.values().filter(|reason| **reason == PaxosRejection::NotAVoter).count();
             tracing::warn!(
-                silent = proposal.unresponsive.len(),
-                empty,
+                unresponsive_owners = proposal.unresponsive.len(),
+                owners_with_empty_disks,
                 "no majority of the owners is available to decide the next ring transition step: retrying. Start the unresponsive owners; \
-                 if they are permanently lost or restarted with empty disks, see `gyre topology recover`"
+                 if they are permanently lost or have restarted with empty disks, see `gyre topology recover`"
             );
         }
         ControlEvent::Clock(verdict) => clocks::log_verdict(*verdict),

@@ -1,17 +1,18 @@
-//! Rejoin of an expired member: a node that was down for longer than `tombstone-grace` comes back with an
-//! empty store.
+//! Lets an expired member rejoin the cluster. A member expires if it is down for longer than
+//! `tombstone-grace`. Its data could then bring back deleted keys, so it must come back with an empty store.
 //!
 //! The topology marks the member as expired, and peers reject all messages from it, except those in which it
 //! sends its topology. The node receives the current topology from the first peer that it reaches. It then
 //! saves its identity in the file `rejoin` in its data directory, shuts down gracefully and re-executes
-//! itself. The new process renames the `store` directory to `store.expired-N`, where N is the new
-//! incarnation, and starts as the same member with an empty store.
+//! itself. The new process renames the `store` directory to `store.expired-N`, where N is the new incarnation
+//! number, and starts as the same member with an empty store.
 //!
-//! Nothing is deleted: the operator inspects and removes the old store. The `rejoin` file is removed last, so
-//! after a crash the next process finds it and repeats the remaining steps. The file's format is:
+//! No data is deleted: it is up to the operator to inspect and remove the old store. The `rejoin` file is
+//! removed last, so after a crash the next process finds it and completes the remaining steps. The file's
+//! format is:
 //!
 //! ```text
-//! "gyre rejoin 1\n" | node, incarnation, clock: u64 | the topology                   little-endian
+//! "gyre rejoin 1\n" | node ID, incarnation, clock (each a little-endian u64) | the topology
 //! ```
 
 use std::fs::{self, File};
@@ -50,7 +51,7 @@ pub fn start_if_expired(node: &Node) {
     }
     tracing::error!(
         "THIS NODE WAS DOWN FOR LONGER THAN tombstone-grace: its peers may have purged tombstones that it missed, so they reject its \
-         data. The data is moved to {}.expired-*, and the node rejoins empty",
+         data. The data is moved to {}.expired-*, and the node rejoins with an empty store",
         node.config.load().dir.join(STORE).display()
     );
     if let Err(error) = Rejoin::of(node, topology).save(&node.config.load().dir) {
@@ -73,7 +74,7 @@ pub fn prepare(dir: &Path) -> Result<Option<Rejoin>, StartupError> {
     };
     let rejoin = Rejoin::decode(&bytes).ok_or_else(|| StartupError::Identity {
         reason: format!(
-            "{} is corrupt; move it and the {STORE} directory away to start this node empty",
+            "{} is corrupt; move it and the {STORE} directory away to start this node with an empty store",
             dir.join(FILE).display()
         ),
     })?;

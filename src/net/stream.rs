@@ -21,7 +21,7 @@ pub enum NetStream {
     Tls(Box<TlsStream<TcpStream>>),
 }
 
-/// A connection in transit between threads.
+/// A connection that is being moved from one thread to another. See [`NetStream::detach`].
 pub enum DetachedStream {
     Plain(std::net::TcpStream),
     Tls(Box<TlsStream<TcpStream>>),

@@ -36,7 +36,8 @@ pub fn log(node: &Node) {
     );
     if total > available {
         tracing::warn!(
-            "caches and memtables may exceed the available memory: lower `memory`, or the sizes that are set explicitly"
+            "caches and memtables may exceed the available memory: reduce the `memory` setting, or any \
+             cache or memtable size that is set explicitly"
         );
     }
     for warning in security_warnings(&config) {
@@ -73,7 +74,7 @@ mod tests {
     use crate::config::{Addresses, SecretString};
 
     #[test]
-    fn warnings_name_each_unprotected_port() {
+    fn warnings_report_a_missing_password_or_cluster_secret() {
         let loopback = Config { bind: Addresses::parse("127.0.0.1 ::1").unwrap(), ..Config::default() };
         assert!(security_warnings(&loopback).is_empty());
         assert!(security_warnings(&Config::default())[0].contains("rejected"));

@@ -21,8 +21,8 @@ const NODE_HELP: &str = "The node's ID, a unique prefix of the ID, or its addres
 const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
 
 /// Runs the program with this process's arguments and environment. `serve` runs a node until it exits; its
-/// second argument tells whether `--new-cluster` was given. That flag bootstraps a new cluster from the
-/// existing data directory.
+/// second argument tells whether `--new-cluster` was given. With that flag, the node forms a new cluster and
+/// keeps the keys in its data directory.
 pub fn run(serve: fn(Config, bool) -> Result<(), String>) -> ExitCode {
     let matches = command().get_matches();
     let result =
@@ -104,8 +104,8 @@ fn config(
         let values: Vec<&str> = matches.get_many::<String>(name)?.map(String::as_str).collect();
         Some((name.to_string(), values.join(",")))
     });
-    // No setting accepts invalid UTF-8. Convert lossily, so that such a value gets the usual error, which
-    // names the setting.
+    // An environment variable may contain invalid UTF-8. Convert it lossily instead of failing here, so that
+    // a value that cannot be parsed gets the usual error, which names the setting.
     let text = |text: OsString| text.to_string_lossy().into_owned();
     Config::load(flags, variables.into_iter().map(|(name, value)| (text(name), text(value))))
 }
@@ -162,7 +162,7 @@ fn command() -> Command {
         )
         .subcommand(query_command(
             "hints",
-            "Show the hints that a node holds for other nodes (hinted handoff)",
+            "Show the hints (notes of missed writes) that a node holds for other nodes",
         ))
         .subcommand(query_command("hot", "Show the most frequently accessed keys in the cluster"))
         .subcommand(query_command("top", "Show a live view of nodes, commands, hot keys and slow commands"))
@@ -184,7 +184,7 @@ fn server_command() -> Command {
     let file = Arg::new("config")
         .long("config")
         .value_name("FILE")
-        .help("TOML configuration file; its keys are the names of these flags [env: GYRE_CONFIG]");
+        .help("TOML configuration file; its keys are the flag names without -- [env: GYRE_CONFIG]");
     let defaults = Config::default();
     let settings = SETTINGS.iter().map(|setting| {
         let default = match (setting.default_rule(), (setting.read)(&defaults)) {
@@ -204,7 +204,8 @@ fn server_command() -> Command {
         .about("Run one node")
         .arg(file)
         .arg(Arg::new(NEW_CLUSTER).long(NEW_CLUSTER).action(ArgAction::SetTrue).help(
-            "Bootstrap a new cluster from a copy of a node's data directory, for example to test a backup",
+            "Form a new cluster from the data in --dir, which is a copy of a node's data directory, for \
+             example to test a backup",
         ))
         .args(settings)
         .after_help(
@@ -242,7 +243,8 @@ fn dev_command() -> Command {
                 .value_name("PORT")
                 .default_value("6379")
                 .value_parser(value_parser!(u16).range(1..))
-                .help("Client port of the first node; the others use consecutive ports. Peer ports are 10000 higher"),
+                .help("Client port of the first node; each further node uses the next port. A node's \
+                       peer port is its client port + 10000"),
         )
         .arg(
             Arg::new("dir")
@@ -263,7 +265,7 @@ fn dev_command() -> Command {
                 .value_name("SERVER FLAGS")
                 .last(true)
                 .num_args(0..)
-                .help("Additional `gyre server` flags for every node, after --"),
+                .help("Arguments after -- are passed to `gyre server` on every node"),
         )
 }
 
@@ -273,7 +275,8 @@ fn status_command() -> Command {
         "Show the cluster's health, and each node's state, address and share of the ring",
     )
     .arg(Arg::new("can-stop").long("can-stop").action(ArgAction::SetTrue).help(
-        "Exit with status 0 only if every key would remain readable and writable after stopping any one node",
+        "Check whether it is safe to stop a node: exit with status 0 only if every key would remain \
+         readable and writable, whichever single node is stopped",
     ))
 }
 
@@ -294,7 +297,8 @@ fn repair_command() -> Command {
 
 fn import_command() -> Command {
     let source = Arg::new("source").value_name("SOURCE").required(true).help(
-        "redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE] (rediss:// for TLS), a dump.rdb, an appendonly.aof, or a Redis 7 appendonlydir",
+        "A server URL, redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE] (rediss:// for TLS), or the path \
+         of an RDB file, an append-only file or a Redis 7 appendonlydir directory",
     );
     let keep = Arg::new("keep").long("keep").action(ArgAction::SetTrue);
     target_command("import", "Import all keys from a Redis server or file")
@@ -316,8 +320,8 @@ fn backup_command() -> Command {
 fn restore_command() -> Command {
     let allow_resurrection =
         Arg::new("allow-resurrection").long("allow-resurrection").action(ArgAction::SetTrue);
-    target_command("restore", "Restore a backup into a cluster; later writes and deletes take precedence")
-        .arg(directory_argument("A backup, or a directory of backups, of which the newest is restored"))
+    target_command("restore", "Restore a backup into a cluster; changes made after the backup are kept")
+        .arg(directory_argument("One backup, or a directory of backups (the newest one is restored)"))
         .arg(allow_resurrection.help("Proceed even if the backup is so old that deleted keys may reappear"))
 }
 
@@ -344,25 +348,29 @@ fn repair(matches: &ArgMatches) -> Result<(), CliError> {
 fn topology_command() -> Command {
     let set = transition_command(
         "set",
-        "Change the replication factor (rf=5), or a node's share of the data (vnodes) and its rack",
+        "Change the cluster's replication factor, or one node's share of the data or its rack",
     )
     .arg(
         Arg::new("parts")
             .value_name("[NODE] NAME=VALUE")
             .num_args(1..=3)
             .required(true)
-            .help("rf=N, or a node's ID or address followed by vnodes=N, rack=NAME or both"),
+            .help("Either rf=N (the replication factor), or a node's ID or address followed by vnodes=N (its \
+                   number of virtual nodes), rack=NAME or both"),
     );
     transition_command("topology", "Show or control ring transitions (rebalancing)")
         .args_conflicts_with_subcommands(true)
-        .subcommand(transition_command("cancel", "Cancel pending ring transitions, so that no node joins or leaves"))
+        .subcommand(transition_command("cancel", "Cancel pending ring transitions and keep the old ring"))
         .subcommand(set)
         .subcommand(
             transition_command(
                 "recover",
-                "Force the removal of lost nodes when half or more of the owners are permanently lost. Data that only those nodes stored is lost",
+                "Remove permanently lost nodes by force when the remaining nodes are not a majority of the \
+                 nodes on the ring. Data that was stored only on the removed nodes is lost",
             )
-            .arg(Arg::new("without").long("without").value_name("NODE").num_args(1..).required(true).help(NODE_HELP)),
+            .arg(Arg::new("without").long("without").value_name("NODE").num_args(1..).required(true).help(
+                "The lost nodes, each given by its ID, a unique prefix of the ID, or its address",
+            )),
         )
 }
 
@@ -402,7 +410,8 @@ fn output(matches: &ArgMatches) -> status::topology::OutputOptions {
 fn transition_command(name: &'static str, about: &'static str) -> Command {
     let wait = Arg::new("wait").long("wait").action(ArgAction::SetTrue);
     query_command(name, about).arg(wait.help(
-        "Wait until rebalancing has completed; on a terminal, commands that change the ring wait by default",
+        "Wait until rebalancing has completed. When run in a terminal, commands that change the ring wait \
+         even without this flag",
     ))
 }
 
@@ -437,10 +446,11 @@ fn target_command(name: &'static str, about: &'static str) -> Command {
             Arg::new("user")
                 .long("user")
                 .value_name("NAME")
-                .help("ACL user to authenticate as; `default` if omitted"),
+                .help("ACL user to authenticate as; if omitted, the user named `default`"),
         )
         .arg(Arg::new("password").long("password").value_name("PASSWORD").help(format!(
-            "Password; prefer the {PASSWORD_VARIABLE} environment variable, which other users cannot see"
+            "Password; prefer the {PASSWORD_VARIABLE} environment variable, because other users of this \
+             machine can see the command line"
         )))
         .args(tls_arguments())
 }
@@ -454,7 +464,7 @@ fn tls_arguments() -> [Arg; 5] {
     let flag = |name: &'static str| Arg::new(name).long(name).action(ArgAction::SetTrue);
     [
         flag("tls").help("Connect with TLS"),
-        file("cacert", "Trusted CA certificates (PEM); the system's CAs if omitted"),
+        file("cacert", "Trusted CA certificates (PEM); defaults to the system's CA certificates"),
         file("cert", "Client certificate (PEM)").requires("key"),
         file("key", "Private key of the client certificate (PEM)").requires("cert"),
         flag("insecure").requires("tls").help("Do not verify the node's certificate"),

@@ -56,13 +56,13 @@ pub struct Gauges {
     pub health: Health,
     /// Coordinator statistics, one entry per worker.
     pub coordinators: Vec<Statistics>,
-    /// Members of the ring, this node included.
+    /// Number of nodes that have tokens on the current ring.
     pub ring_members: u64,
     /// The current epoch of the ring.
     pub ring_epoch: u64,
     /// This node's streaming progress during a ring transition.
     pub ring_progress: TransitionProgress,
-    /// Whether the store is *poisoned*: a write or sync has failed, so it rejects all further writes.
+    /// Whether the store is *poisoned*: a write or sync has failed, so the store rejects all further writes.
     pub store_poisoned: bool,
     pub clock: ClockGauges,
     pub store: StoreStats,
@@ -73,7 +73,7 @@ pub struct Gauges {
     pub expiry_sweep: SweepStatus,
     pub eviction: EvictionStatus,
     pub tombstone_gc: GcStatus,
-    /// Age of the lowest GC watermark; `None` while some slot has no watermark yet.
+    /// Age of the oldest GC watermark; `None` while some slot has no watermark yet.
     pub gc_watermark_age_seconds: Option<u64>,
     pub repair: RepairStatus,
     /// Seconds since the least recently repaired slot completed anti-entropy.
@@ -97,8 +97,8 @@ pub struct PeerGauges {
     pub suspicions: u64,
     /// The peer's suspicion level (phi) in the phi accrual failure detector, as of the last gossip round.
     pub phi: Option<f64>,
-    /// How far the peer's wall clock is ahead of this node's, and the error bound of that estimate, in
-    /// microseconds.
+    /// An estimate of how far the peer's wall clock is ahead of this node's, and the error bound of that
+    /// estimate. Both are in microseconds.
     pub clock_skew_us: Option<(i64, u64)>,
 }
 
@@ -124,11 +124,15 @@ pub fn render(metrics: &Metrics, gauges: &Gauges) -> String {
 /// Adds the metrics of the node's identity and health, and of the ring.
 fn node(out: &mut MetricFamilies, gauges: &Gauges) {
     let info = [("version", gauges.version), ("node", gauges.node.as_str())];
-    out.gauges("gyre_node_info", "The node's ID and version; always 1.", [(&info[..], 1)]);
+    out.gauges(
+        "gyre_node_info",
+        "Always 1; the labels give the node's ID and Gyre's version.",
+        [(&info[..], 1)],
+    );
     out.gauge("gyre_uptime_seconds", "Seconds since the node started.", gauges.uptime_seconds);
     out.gauge(
         "gyre_ring_bootstrapped",
-        "1 once the cluster has bootstrapped.",
+        "1 once the cluster has bootstrapped (completed its initial formation).",
         u64::from(gauges.is_bootstrapped),
     );
     let (current, help) = (
@@ -143,7 +147,7 @@ fn node(out: &mut MetricFamilies, gauges: &Gauges) {
         "Slots without a live majority of their replicas.",
         without_quorum.into(),
     );
-    out.gauge("gyre_ring_members", "Members of the ring.", gauges.ring_members);
+    out.gauge("gyre_ring_members", "Nodes that have tokens on the ring.", gauges.ring_members);
     out.gauge(
         "gyre_ring_epoch",
         "Epoch of the ring, which increases with each step of a ring transition.",
@@ -152,7 +156,7 @@ fn node(out: &mut MetricFamilies, gauges: &Gauges) {
     let (percent, bytes) = (gauges.ring_progress.percent(), gauges.ring_progress.bytes);
     out.gauge(
         "gyre_ring_streamed_percent",
-        "This node's streaming progress in the current ring transition.",
+        "Percentage of this node's streaming work in the current ring transition that is complete.",
         percent.into(),
     );
     out.gauge(
@@ -161,7 +165,11 @@ fn node(out: &mut MetricFamilies, gauges: &Gauges) {
         bytes,
     );
     let poisoned = u64::from(gauges.store_poisoned);
-    out.gauge("gyre_store_poisoned", "1 when the store rejects writes after a failed sync.", poisoned);
+    out.gauge(
+        "gyre_store_poisoned",
+        "1 when the store rejects all writes because a write or sync to disk has failed.",
+        poisoned,
+    );
 }
 
 /// Adds the metrics of client connections, pub/sub and client traffic.
@@ -176,12 +184,12 @@ fn clients(out: &mut MetricFamilies, metrics: &Metrics, gauges: &Gauges) {
     let rejected = gauges.connections_rejected;
     out.counter(
         "gyre_client_connections_rejected_total",
-        "Client connections rejected by maxclients.",
+        "Client connections rejected because the maxclients limit was reached.",
         rejected,
     );
     out.counter(
         "gyre_client_output_limit_disconnects_total",
-        "Client connections closed by client-output-buffer-limit.",
+        "Client connections closed because they exceeded client-output-buffer-limit.",
         gauges.connections_overflowed,
     );
     let ByKind { channels, patterns, shards } = gauges.subscriptions;
@@ -194,7 +202,7 @@ fn clients(out: &mut MetricFamilies, metrics: &Metrics, gauges: &Gauges) {
     );
     out.counter(
         "gyre_pubsub_dropped_messages_total",
-        "Pub/sub messages dropped because a peer's or a worker's queue was full.",
+        "Pub/sub messages dropped because the queue to a peer or to a worker thread was full.",
         gauges.messages_dropped,
     );
     out.counter("gyre_client_received_bytes_total", "Bytes received from clients.", totals.bytes_in);
@@ -205,7 +213,7 @@ fn clients(out: &mut MetricFamilies, metrics: &Metrics, gauges: &Gauges) {
     let by_code: Vec<_> = errors.iter().map(|(code, count)| ([("code", *code)], *count)).collect();
     out.gauges(
         "gyre_error_replies",
-        "Error replies by code since the last CONFIG RESETSTAT.",
+        "Error replies sent since the last CONFIG RESETSTAT, by error code.",
         by_code.iter().map(|(labels, count)| (&labels[..], *count)),
     );
 }
@@ -282,7 +290,7 @@ fn coordinators(out: &mut MetricFamilies, workers: &[Statistics]) {
     }
     out.counters(
         "gyre_operations_total",
-        "Operations coordinated by this node, by consistency level and outcome.",
+        "Operations coordinated by this node, by kind of operation, consistency level and outcome.",
         outcomes.iter().map(|(labels, count)| (&labels[..], *count)),
     );
     let mismatches = sum(|worker| worker.digest_mismatches);
@@ -291,11 +299,15 @@ fn coordinators(out: &mut MetricFamilies, workers: &[Statistics]) {
         (&[("mode", "blocking")][..], sum(|worker| worker.repairs_blocking)),
         (&[("mode", "background")][..], sum(|worker| worker.repairs_background)),
     ];
-    out.counters("gyre_read_repairs_total", "Rows sent to replicas that a read found stale.", repairs);
+    out.counters(
+        "gyre_read_repairs_total",
+        "Read repairs sent to replicas. The mode is blocking if the read waited for the repair.",
+        repairs,
+    );
     let retries = sum(|worker| worker.speculative_retries);
     out.counter(
         "gyre_speculative_retries_total",
-        "Reads that sent a hedged request to an additional replica.",
+        "Reads that were sent to an additional replica because the first replicas were slow to reply.",
         retries,
     );
     let recovered = [
@@ -316,18 +328,31 @@ fn coordinators(out: &mut MetricFamilies, workers: &[Statistics]) {
     let merged = sum(|worker| worker.writes_that_dropped_siblings);
     out.counter(
         "gyre_sibling_limit_exceeded_total",
-        "Writes with a causal context that exceeded the sibling limit and kept only the newest sibling.",
+        "Writes with a causal context that dropped all siblings of their key except the newest, because \
+         the siblings were too many or too large.",
         merged,
     );
     let dropped = sum(|worker| worker.siblings_dropped);
-    out.counter("gyre_siblings_dropped_total", "Siblings dropped because of the sibling limit.", dropped);
+    out.counter(
+        "gyre_siblings_dropped_total",
+        "Siblings dropped because the siblings of their key were too many or too large.",
+        dropped,
+    );
     let forwarded = sum(|worker| worker.forwarded);
-    out.counter("gyre_rmw_forwarded_total", "Read-modify-writes sent to the key's primary.", forwarded);
-    out.counter("gyre_replica_requests_total", "Requests served as a replica.", sum(|worker| worker.served));
+    out.counter(
+        "gyre_rmw_forwarded_total",
+        "Read-modify-writes that this node forwarded to the primary of their key.",
+        forwarded,
+    );
+    out.counter(
+        "gyre_replica_requests_total",
+        "Requests from peers that this node served as a replica.",
+        sum(|worker| worker.served),
+    );
     let fallback_writes = sum(|worker| worker.fallback_writes);
     out.counter(
         "gyre_sloppy_writes_total",
-        "Rows written with fallbacks in place of replicas that were down.",
+        "Rows written to fallback nodes in place of replicas that were down.",
         fallback_writes,
     );
     let unresponsive = sum(|worker| worker.marked_unresponsive);
@@ -338,12 +363,14 @@ fn coordinators(out: &mut MetricFamilies, workers: &[Statistics]) {
     );
     let (superseded, help) = (
         sum(|worker| worker.superseded_writes),
-        "Writes resent with a new version because of clock skew or a concurrent read-modify-write.",
+        "Writes resent with a new version because a replica may have held a greater version, as a result of \
+         clock skew or a concurrent read-modify-write.",
     );
     out.counter("gyre_writes_superseded_total", help, superseded);
     out.counter(
         "gyre_rmw_retries_total",
-        "Read-modify-writes retried after a compare-and-set conflict between the primary and other replicas.",
+        "Read-modify-writes retried after a compare-and-set conflict between the primary and other \
+         replicas, and transactions that had to run again.",
         sum(|worker| worker.conflict_retries),
     );
     let timeout_hints = sum(|worker| worker.hints_for_missing_acks);
@@ -363,7 +390,8 @@ fn hints(out: &mut MetricFamilies, gauges: &Gauges) {
     let events = events.map(|(event, count)| ([("event", event)], count));
     out.counters(
         "gyre_hints_total",
-        "Hints by event: stored, replayed, dropped (not stored because of max-hint-bytes or hint-window) and expired.",
+        "Hints that were stored, replayed (delivered), dropped (not stored, because max-hint-bytes or \
+         hint-window was exceeded) or expired (removed because of their age).",
         events.iter().map(|(labels, count)| (&labels[..], *count)),
     );
     let help = "Keys that this node stored in its role as a fallback, and removed after hinted handoff.";
@@ -374,14 +402,22 @@ fn hints(out: &mut MetricFamilies, gauges: &Gauges) {
     let series_of = |value: fn(&HintTargetStatus) -> u64| {
         labeled.iter().map(move |(labels, target)| (&labels[..], value(target)))
     };
-    out.gauges("gyre_hint_keys", "Keys with hints for the peer.", series_of(|target| target.keys));
+    out.gauges(
+        "gyre_hint_keys",
+        "Keys for which this node holds a hint that the peer has missed a write.",
+        series_of(|target| target.keys),
+    );
     out.gauges(
         "gyre_hint_oldest_age_seconds",
         "Age of the oldest hint for the peer.",
         series_of(|target| target.oldest_ms / 1_000),
     );
     let rate = series_of(|target| target.rate);
-    out.gauges("gyre_hint_replay_keys_per_second", "Recent rate of hinted handoff to the peer.", rate);
+    out.gauges(
+        "gyre_hint_replay_keys_per_second",
+        "Keys that hinted handoff has delivered to the peer in about the last second.",
+        rate,
+    );
 }
 
 /// Adds the metrics of key eviction.
@@ -403,7 +439,7 @@ fn expiry_sweep(out: &mut MetricFamilies, status: &SweepStatus) {
     let SweepStatus { due, swept, bytes_freed, lag_ms } = *status;
     out.counter(
         "gyre_expiry_sweep_due_entries_total",
-        "Entries of the expiry index that the sweeper has processed because their time had passed.",
+        "Entries of the expiry index whose expiry time had passed and that the sweeper has processed.",
         due,
     );
     out.counter("gyre_expiry_sweep_rows_total", "Expired rows whose values the sweeper has freed.", swept);
@@ -412,8 +448,8 @@ fn expiry_sweep(out: &mut MetricFamilies, status: &SweepStatus) {
         "Bytes of expired values that the sweeper has freed.",
         bytes_freed,
     );
-    let help =
-        "Time since the oldest unswept row expired, as of the sweeper's last step; 0 if there is none.";
+    let help = "How long the oldest row in the sweeper's latest batch had been expired; 0 once the \
+                sweeper has caught up.";
     out.gauge("gyre_expiry_sweep_lag_seconds", help, lag_ms / 1_000);
 }
 
@@ -438,7 +474,8 @@ fn peers(out: &mut MetricFamilies, peers: &[PeerGauges]) {
     let phi = labels.iter().filter_map(|(labels, peer)| Some((&labels[..], peer.phi?)));
     out.float_gauges(
         "gyre_peer_phi",
-        "Phi accrual suspicion level of the peer; above phi-threshold (default 8), the peer is marked as down.",
+        "The failure detector's suspicion level (phi) for the peer, which rises while its heartbeat is \
+         overdue. Above phi-threshold (default 8), the peer is marked as down.",
         phi,
     );
     clock::add_peers(out, peers);
@@ -452,7 +489,11 @@ fn peers(out: &mut MetricFamilies, peers: &[PeerGauges]) {
     out.gauges("gyre_peer_queued_bytes", "Bytes waiting to be sent to the peer.", queued);
     out.counters("gyre_peer_sent_bytes_total", "Bytes sent to the peer.", series_of(|peer| peer.sent_bytes));
     let dropped = series_of(|peer| peer.dropped);
-    out.counters("gyre_peer_dropped_messages_total", "Messages dropped because the queue was full.", dropped);
+    out.counters(
+        "gyre_peer_dropped_messages_total",
+        "Messages to the peer that were dropped because the send queue was full.",
+        dropped,
+    );
 }
 
 #[cfg(test)]
@@ -528,7 +569,7 @@ mod tests {
     }
 
     #[test]
-    fn every_family_is_described_once() {
+    fn every_metric_family_has_exactly_one_type_line() {
         let text = render(&Metrics::new(2), &Gauges::default());
         let mut seen = HashMap::new();
         for line in text.lines().filter(|line| line.starts_with("# TYPE ")) {

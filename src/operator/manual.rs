@@ -6,14 +6,15 @@ use std::{fs, io};
 use clap::Command;
 use clap_complete::Shell;
 
-/// Each shell's completions directory, relative to `share`.
+/// Each shell's completions directory, relative to a data directory such as `/usr/local/share`.
 const COMPLETIONS: [(Shell, &str); 3] = [
     (Shell::Bash, "bash-completion/completions"),
     (Shell::Fish, "fish/vendor_completions.d"),
     (Shell::Zsh, "zsh/vendor-completions"),
 ];
 
-/// Writes the man pages and completions under `share`, such as `/usr/local/share`.
+/// Writes the man pages and completions for `command` under the directory `share`, for example
+/// `/usr/local/share`.
 pub fn write(command: &Command, share: &Path) -> io::Result<()> {
     let create_dir = |dir: &str| fs::create_dir_all(share.join(dir)).map(|()| share.join(dir));
     for (shell, dir) in COMPLETIONS {

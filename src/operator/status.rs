@@ -71,7 +71,7 @@ pub enum CliError {
     /// The node is unreachable or returned an error.
     #[error("{host}:{port}: {reason}")]
     Node { host: String, port: u16, reason: String },
-    /// Some key would become unreadable or unwritable if one more node stopped.
+    /// If one more node stopped, some keys could become unavailable for reads or writes.
     #[error("it is not safe to stop a node now: {reason}")]
     CannotStop { reason: String },
     /// Anti-entropy is incomplete because some replicas are down.
@@ -154,7 +154,9 @@ impl NodeClient {
 /// Replaces a well-known error with a message that names its cause or remedy.
 fn explain(error: &str) -> String {
     let explanation = match error {
-        error if error.contains("NOAUTH") => "this node requires a password: use --password or REDISCLI_AUTH",
+        error if error.contains("NOAUTH") => {
+            "the node requires a password: use --password or set REDISCLI_AUTH"
+        }
         error if error.contains("WRONGPASS") => "the password is wrong",
         error if error.contains("Resource temporarily unavailable") => "the node did not reply in time",
         error if error.contains("InvalidContentType") => "that port does not use TLS",
@@ -162,7 +164,8 @@ fn explain(error: &str) -> String {
         // record.
         error if error.contains("Unexpected `21`") => "that port requires TLS: use --tls",
         error if error.contains("unexpected end of file") => {
-            "the other end closed the connection: the node has stopped, or that port is for peers and not for clients"
+            "the connection was closed: either the node has stopped, or that port is its peer port rather \
+             than its client port"
         }
         error => return error.to_string(),
     };
@@ -174,7 +177,7 @@ pub fn status(target: &NodeClient, as_json: bool) -> Result<(), CliError> {
     print(&json(&target.query(&["GYRE", "STATUS"])?), as_json, status_text)
 }
 
-/// Succeeds if it is safe to stop one node now, whichever node that is, according to the node `target`.
+/// Succeeds if the node `target` reports that any single node of the cluster can safely be stopped now.
 pub fn can_stop(target: &NodeClient) -> Result<(), CliError> {
     let status = json(&target.query(&["GYRE", "STATUS"])?);
     if status.get("can-stop").and_then(Json::as_bool) == Some(true) {
@@ -244,9 +247,10 @@ fn status_text(status: &Json) -> String {
     text += &format!("Ring     epoch {epoch}, replication factor {factor}\n");
     text += &match field(status, "transition").as_str() {
         "-" => String::new(),
-        transition => format!("Change   {transition}\n"),
+        transition => format!("Ring transition: {transition}\n"),
     };
-    text += &format!("Queried  node {}, up {} s\n", field(status, "node"), field(status, "uptime-seconds"));
+    text +=
+        &format!("Queried  node {}, uptime {} s\n", field(status, "node"), field(status, "uptime-seconds"));
     text += &match field(status, "oldest-unverified-seconds").as_str() {
         "-" => "No other node replicates this node's data\n".to_string(),
         oldest => format!("Oldest unrepaired range: {oldest} s\n"),
@@ -287,11 +291,19 @@ fn status_text(status: &Json) -> String {
         ]
     });
     text += &table(&header, rows);
-    text += "\nU up, D down; N normal, J joining, L left, F store failed, R read-only (disk full).\n";
-    text += "PRIMARY: share of the slots for which the node is the primary. OWNS: share for which it is a replica.\n";
-    text += "PHI: suspicion level; above phi-threshold, the node is down. SKEW: how far its clock is ahead of the queried node's.\n";
-    text
+    text + STATUS_LEGEND
 }
+
+/// Explains the table of nodes in the output of `gyre status`.
+const STATUS_LEGEND: &str = "
+First letter: U = up, D = down.
+Second letter: N = normal, J = joining, L = leaving or left, F = store failed, R = read-only (disk full).
+PRIMARY: the share of all slots for which the node is the primary.
+OWNS: the share of all slots for which the node is a replica.
+PHI: the failure detector's suspicion level. Above phi-threshold, the node is marked as down.
+SKEW: how far the node's clock is ahead of the queried node's clock.
+QUEUED: the bytes that the queried node is waiting to send to the node.
+";
 
 /// The line about tombstone GC in the output of `gyre status`.
 fn tombstone_gc_text(status: &Json) -> String {
@@ -348,16 +360,17 @@ fn ring_text(ring: &Json) -> String {
     let factor = field(ring, "replication-factor");
     let mut text = format!("Epoch {}, replication factor {factor}, ", field(ring, "epoch"));
     text += &format!("{} slot ranges\n\n", ranges.len());
-    text += &table(&["FIRST", "LAST", "PRIMARY", "OTHER REPLICAS"], rows);
+    text += &table(&["FIRST SLOT", "LAST SLOT", "PRIMARY", "OTHER REPLICAS"], rows);
     text
 }
 
 fn hints_text(hints: &Json) -> String {
     let (node, bytes, max) = (field(hints, "node"), field(hints, "bytes"), field(hints, "max-bytes"));
-    let mut text = format!("Node     {node}, {bytes} bytes of {max}\n");
+    let mut text = format!("Node     {node}\nSize     the hints use {bytes} bytes; the limit is {max}\n");
     let count = |name| field(hints, name);
     text += &format!(
-        "Hints    {} stored, {} replayed, {} dropped, {} expired; {} fallback keys deleted since startup\n\n",
+        "Totals   since startup: {} hints stored, {} replayed, {} dropped, {} expired\n\
+         Fallback {} keys that this node stored as a fallback were deleted after their delivery\n\n",
         count("stored"),
         count("replayed"),
         count("dropped"),
@@ -378,8 +391,17 @@ fn hints_text(hints: &Json) -> String {
         let code = if is_up { "U" } else { "D" }.to_string();
         [code, address, keys, bytes, oldest, rate, replayed, failures, id]
     });
-    text + &table(&header, rows) + "\nU up (hints are being replayed), D down.\n"
+    text + &table(&header, rows) + HINTS_LEGEND
 }
+
+/// Explains the table in the output of `gyre hints`.
+const HINTS_LEGEND: &str = "
+Each row is a node that has missed writes. U = up (its hints are being replayed), D = down.
+KEYS, BYTES: the number and the size of the hints held for the node.
+OLDEST s: the age of the oldest of these hints, in seconds.
+KEYS/s: the current replay rate. REPLAYED: the keys delivered to the node since startup.
+FAILURES: the number of consecutive failed deliveries.
+";
 
 /// Renders a table whose columns are as wide as their widest cell.
 fn table<const N: usize>(header: &[&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
@@ -424,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn the_status_shows_a_line_for_each_node() {
+    fn the_status_output_has_a_line_for_each_node() {
         let nodes = Value::Array(vec![
             node("127.0.0.1:6379", true, "active"),
             node("127.0.0.1:6380", false, "active"),
@@ -444,7 +466,7 @@ mod tests {
         let text = status_text(&json(&status));
         let line = "Tombstone GC: purges tombstones older than 400000 s (tombstone-grace 259200 s); blocked by 127.0.0.1:6380";
         assert!(text.lines().any(|actual| actual == line), "{text}");
-        assert!(text.contains("\nChange   streaming: 25 %, 2 MiB copied\n"), "{text}");
+        assert!(text.contains("\nRing transition: streaming: 25 %, 2 MiB copied\n"), "{text}");
         assert!(text.contains("\nWARNING  the wall clock is wrong\n"), "{text}");
         let lines: Vec<&str> = text.lines().collect();
         assert!(lines[0].starts_with("Cluster  gyre"), "{text}");
@@ -457,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ring_shows_a_line_for_each_range() {
+    fn the_ring_output_has_a_line_for_each_slot_range() {
         let replica = |address: &str| map(&[("address", bulk(address))]);
         let range = map(&[
             ("first-slot", Value::Int(0)),
@@ -465,11 +487,11 @@ mod tests {
             ("replicas", Value::Array(vec![replica("a:1"), replica("b:2"), replica("c:3")])),
         ]);
         let text = ring_text(&json(&map(&[("epoch", Value::Int(1)), ("ranges", Value::Array(vec![range]))])));
-        assert!(text.lines().any(|line| line == "0      99    a:1      b:2 c:3"), "{text}");
+        assert!(text.lines().any(|line| line == "0           99         a:1      b:2 c:3"), "{text}");
     }
 
     #[test]
-    fn the_hints_show_a_line_for_each_target() {
+    fn the_hints_output_has_a_line_for_each_node_that_has_missed_writes() {
         let target = map(&[
             ("id", bulk("00ab")),
             ("address", bulk("a:1")),

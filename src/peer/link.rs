@@ -1,9 +1,10 @@
 //! The send side of a peer connection (a *link*). Messages are queued, and written to the socket together,
 //! once per event-loop iteration. The queue stays bounded no matter how slow the peer is.
 //!
-//! A message that is too large for one frame is sent in *chunks*, between which other messages can be sent.
-//! An encoded message consists of a *head*, followed by a *tail*: its value, record or other payload, if it
-//! has one.
+//! Messages are sent in *frames* of limited size ([`gyre_cluster::frame`]). A message that is too large for
+//! one frame is sent in *chunks*, between which other messages can be sent. An encoded message consists of a
+//! *head*, which holds its small fields, followed by a *tail*, which holds its value, record or other
+//! payload, if it has one.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -31,12 +32,12 @@ use crate::peer::table::{LinkStatistics, PeerTable};
 const LARGE_REQUEST_HIGH_WATER_BYTES: usize = 8 << 20;
 /// Queue size, in bytes, at which backpressure stops all new requests.
 const QUEUE_HIGH_WATER_BYTES: usize = 32 << 20;
-/// Queue size, in bytes, beyond which messages are dropped. The high-water marks alone do not bound the
-/// queue, because backpressure ignores a stalled link, so that one unresponsive peer cannot block all
-/// requests.
+/// Queue size, in bytes, beyond which messages are dropped. The two high-water marks above do not bound the
+/// queue, because a stalled link is exempt from backpressure. Without that exemption, one unresponsive peer
+/// could block all requests.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
-/// One message counts toward the queue size with at most this many bytes. A larger message is sent in chunks
-/// and does not block other messages, so it should not fill the queue by itself.
+/// A single message adds at most this many bytes to the computed queue size. A larger message is sent in
+/// chunks and does not block other messages, so it should not fill the queue by itself.
 const COUNTED_BYTES_MAX: usize = 4 << 20;
 
 /// The frame kind that carries a [`Message`].
@@ -53,8 +54,8 @@ const REFILLS_MAX: usize = 8;
 const UNSENT_BYTES_MAX: u32 = 512 << 10;
 
 /// A connection whose data stays unacknowledged this long is closed and redialed (`TCP_USER_TIMEOUT`). TCP
-/// retransmits with exponential backoff, so after a one-minute network partition the old connection could
-/// stay silent for another minute.
+/// retransmits with exponential backoff, so without this timeout, a connection could stay silent for another
+/// minute after a one-minute network partition has healed.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Idle time before TCP keepalive probes start, so that a side with nothing to send also detects a dead
 /// connection.
@@ -134,7 +135,7 @@ struct Queue {
     chunking: Vec<ChunkedMessage<Bytes>>,
     /// Large messages whose chunking has not started yet, each as its head and its tail.
     waiting_large: VecDeque<(Vec<u8>, Bytes)>,
-    /// The bytes that the messages in `chunking` and `waiting_large` count toward the queue size.
+    /// The number of bytes that the messages in `chunking` and `waiting_large` add to the queue size.
     large_bytes: usize,
     /// The timestamp that is sent with each chunk: that of the most recently queued large message.
     clock: Hlc,
@@ -243,7 +244,7 @@ impl Link {
         self.remote_end
     }
 
-    /// Closes the connection. Its read task then ends and unregisters the link.
+    /// Closes the connection. The task that reads from the connection then unregisters the link and ends.
     pub fn close(&self) {
         self.sender.close();
     }
@@ -336,7 +337,7 @@ impl Queue {
         }
     }
 
-    /// Moves as many messages from `waiting_large` to `chunking` as the [`FrameLimits`] on unfinished
+    /// Moves as many messages from `waiting_large` to `chunking` as the [`FrameLimits`] on partly sent
     /// messages allow. A message that would exceed the limits keeps waiting, and later messages may start
     /// before it.
     fn start_chunking(&mut self) {
@@ -350,7 +351,7 @@ impl Queue {
     }
 }
 
-/// The bytes that a message of `total` bytes counts toward the queue size.
+/// The number of bytes that a message of `total` bytes adds to the queue size.
 fn counted_bytes(total: usize) -> usize {
     total.min(COUNTED_BYTES_MAX)
 }

@@ -136,7 +136,7 @@ impl Outboxes {
         id
     }
 
-    /// Removes the ID of a closed link.
+    /// Unregisters the ID of a closed link, so that no more replies are routed to it.
     pub fn remove_id(&mut self, link: LinkId) {
         self.by_id.remove(link);
     }
@@ -150,8 +150,8 @@ impl Outboxes {
     /// Queues the reply to a request that arrived on `link`. Drops the reply if that link is gone.
     ///
     /// The reply uses the outbound link to the requesting worker, if there is one. This worker's requests and
-    /// replies to that worker then go out in one socket write, and arrive in one read. Connections between
-    /// Cassandra nodes likewise carry messages in only one direction.
+    /// replies to that worker then go out in one socket write, and arrive in one read. As a result, a link
+    /// normally carries messages in only one direction, like a connection between Cassandra nodes.
     pub fn respond(&mut self, link: LinkId, message: &Message<'_>, clock: Hlc) {
         let Some(inbound) = self.by_id.get(link) else { return };
         push(self.by_node.reply_link(inbound), message, clock, &mut self.shared_buffers, &mut self.dirty);
@@ -202,7 +202,7 @@ impl Outboxes {
         !self.by_node.all().any(|link| link.is_full(for_large) && causes_backpressure(link))
     }
 
-    /// Flushes each link that has data to send, once.
+    /// Flushes every link that has data to send. Each link is flushed once, however many messages it has.
     pub fn flush(&mut self) {
         self.shared_buffers.clear();
         for link in self.dirty.drain(..) {
@@ -211,9 +211,10 @@ impl Outboxes {
     }
 
     /// Flushes and closes all links. `is_drained` means that this worker has finished every request that it
-    /// has started. In that case it first sends [`Message::Closing`], which tells the peer that its
-    /// unanswered requests were never started. A link with queued large messages gets no `Closing`, because
-    /// that message could overtake a reply.
+    /// has started. In that case the worker first sends [`Message::Closing`], which tells each peer that any
+    /// of the peer's requests that remain unanswered were never started. No `Closing` is sent on a link with
+    /// queued large messages, because it could overtake a large reply, and the peer would wrongly conclude
+    /// that the request was never started.
     pub fn close_all(&mut self, clock: Hlc, is_drained: bool) {
         for link in self.by_id.all() {
             if is_drained && !link.has_large_messages() {
@@ -297,7 +298,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn replies_are_expected_on_the_inbound_link_with_the_same_remote_end() {
+    async fn replies_are_expected_on_an_inbound_link_only_if_the_outbound_link_has_the_same_remote_end() {
         let mut outboxes = Outboxes::default();
         let (inbound, _socket) = link_to(PEER).await;
         assert!(!outboxes.expects_replies_on(&inbound), "there is no outbound link");
@@ -363,7 +364,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn replies_use_the_inbound_link_if_the_outbound_one_leads_elsewhere_or_is_closed() {
+    async fn replies_use_the_inbound_link_if_the_outbound_link_has_another_remote_end_or_is_closed() {
         assert!(!replies_on_outbound_link(RemoteEnd { worker: 2, ..PEER }, true).await);
         assert!(!replies_on_outbound_link(RemoteEnd { incarnation: 8, ..PEER }, true).await);
         assert!(!replies_on_outbound_link(RemoteEnd { node: NodeId(3), ..PEER }, true).await);

@@ -3,7 +3,8 @@
 use bytes::Bytes;
 
 /// Reference-counted buffers that let the send queues and the store use the same large value without copying
-/// it. They are kept only for the event-loop iteration in which the sending and storing of the value begins.
+/// it. This struct holds the buffers only until the end of the event-loop iteration in which the worker
+/// begins to send and store the value.
 #[derive(Debug, Default)]
 pub struct SharedBuffers {
     /// The buffer of the client request or peer message that is being processed.
@@ -44,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_registered_buffer_is_never_copied_and_other_bytes_only_once() {
+    fn a_registered_buffer_is_never_copied_and_other_bytes_are_copied_only_once() {
         let mut buffers = SharedBuffers::default();
         let request = Bytes::from(b"SET key value".to_vec());
         let value = &request[8..];

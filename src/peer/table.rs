@@ -59,7 +59,7 @@ struct Peer {
     instance: u128,
     /// Number of inbound handshakes from the peer.
     inbound_handshakes: u64,
-    /// The time at which this node sent the latest ping that the process `instance` has answered.
+    /// The time at which this node sent the latest ping that the process with the ID `instance` has answered.
     last_acked_ping: MonoMicros,
     /// Whether the failure detector suspects the peer.
     is_suspected: bool,
@@ -157,12 +157,12 @@ impl PeerTable {
         }
     }
 
-    /// Whether the connected process of `node` has answered a ping sent after `since`.
+    /// Whether the process of `node` to which this node is connected has answered a ping sent after `since`.
     pub fn has_replied_since(&self, node: NodeId, since: MonoMicros) -> bool {
         self.peers.read().get(&node).is_some_and(|peer| peer.links > 0 && peer.last_acked_ping > since)
     }
 
-    /// Whether each peer is connected either to all workers or to none.
+    /// Whether, for each peer, either all of this node's workers have an outbound link to it or none has.
     pub fn are_links_uniform(&self) -> bool {
         self.peers.read().values().all(|peer| peer.links == 0 || peer.links >= self.workers)
     }

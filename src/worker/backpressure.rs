@@ -9,9 +9,9 @@ use tokio::sync::Notify;
 use crate::worker::Worker;
 use crate::worker::shell::record_reply_link;
 
-/// A request of at least this many bytes is *large*, and waits while the send queue to a peer is long.
-/// Smaller requests overtake the waiting large ones. They wait only when the queue reaches a higher limit,
-/// which happens if small requests themselves have filled it.
+/// A request of at least this many bytes is *large*, and waits while the send queue to any peer exceeds a
+/// size limit. Smaller requests overtake the waiting large ones. A small request waits only when a queue
+/// reaches a second, higher limit, which happens if small requests themselves have filled the queue.
 pub const LARGE_REQUEST_BYTES: usize = 16 << 10;
 
 /// Tasks that wait for send queue capacity.
@@ -29,16 +29,17 @@ impl Worker {
         }
     }
 
-    /// If `ticket` identifies a peer's request for a record, waits until the link that will carry the reply
-    /// has capacity in its send queue. Otherwise returns at once.
+    /// `ticket` identifies the request for which the store is read. If that is a peer's request for a full
+    /// record, waits until the link that will carry the reply has capacity in its send queue. Otherwise
+    /// returns at once.
     pub async fn wait_for_reply_capacity(&self, ticket: Ticket) {
         while !self.has_reply_capacity(ticket) {
             self.wait_for_wakeup().await;
         }
     }
 
-    /// Whether the record for the read request `ticket` can be sent now. Always true unless a peer has
-    /// requested the record.
+    /// Whether the reply to the read request `ticket` can be sent now. Returns `false` only if a peer has
+    /// requested a full record, and the send queue that would carry the reply has no capacity.
     pub fn has_reply_capacity(&self, ticket: Ticket) -> bool {
         record_reply_link(ticket)
             .is_none_or(|link| self.state.borrow().shell.outboxes.has_reply_capacity(link))

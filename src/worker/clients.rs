@@ -78,7 +78,8 @@ pub trait Clients {
     /// Closes the connection of client `id`.
     fn kill(&self, id: u64);
 
-    /// Applies changed ACL users to all connections, and closes the connections whose user was deleted.
+    /// Handles a change of the ACL users: applies the new rules to all connections, and closes the
+    /// connections whose user was deleted.
     fn users_changed(&self, worker: &Rc<Worker>);
 
     /// Delivers the outcome of command `sequence` to the connection at index `connection_index`. For a write,
@@ -99,9 +100,9 @@ pub trait Clients {
     fn evicted(&self, worker: &Rc<Worker>, db: u8, key: &[u8]);
 
     /// Sends invalidation messages for client-side cache entries to this worker's clients, in order.
-    /// `changed_by` is the client that changed the keys. Invalidations for a client that uses
-    /// `CLIENT TRACKING REDIRECT` are not sent, but returned together with the client to which they are
-    /// redirected.
+    /// `changed_by` is the ID of the client that changed the keys. If a client uses
+    /// `CLIENT TRACKING REDIRECT`, this method does not send that client's invalidations. Instead it returns
+    /// them, together with the client to which they are redirected.
     fn invalidate(
         &self,
         worker: &Rc<Worker>,
@@ -124,10 +125,11 @@ pub trait Clients {
     /// Delivers pending pub/sub messages to this worker's subscribers.
     fn deliver_published(self: Rc<Self>, worker: &Rc<Worker>);
 
-    /// Sends this worker's subscriptions to the newly connected `peer`.
+    /// Sends this worker's pub/sub subscriptions to the newly connected `peer`.
     fn send_subscriptions(&self, tick: &mut Tick<'_>, peer: NodeId);
 
-    /// Handles a topology change, which may change the nodes that must know this worker's subscriptions.
+    /// Handles a topology change, after which this worker's pub/sub subscriptions may have to be announced to
+    /// a different set of nodes.
     fn topology_changed(&self, worker: &Rc<Worker>);
 
     /// Handles a [pub/sub](gyre_cluster::pubsub) message. `from` is the node that sent the message, and the
@@ -143,7 +145,8 @@ pub trait Clients {
         bytes: &[u8],
     ) -> Result<(), Malformed>;
 
-    /// Runs `commands` as one transaction on behalf of a client of `origin`, and sends the reply to `origin`.
+    /// Runs `commands` as one transaction, and sends the reply to `origin`: the node or worker that has
+    /// forwarded the commands on behalf of one of its clients.
     fn run(self: Rc<Self>, worker: &Rc<Worker>, origin: RequestOrigin, commands: &[u8]);
 
     /// Removes the pub/sub subscriptions that a peer has announced on `link`, which has closed.

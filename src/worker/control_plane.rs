@@ -18,8 +18,8 @@ pub trait ControlPlane {
     /// Reports a new outbound link to `peer`, which this worker reached by dialing `target`.
     fn linked(self: Rc<Self>, peer: &AuthenticatedPeer, target: &DialTarget);
 
-    /// Reports that the outbound link to `peer`, which was opened by dialing `target`, has closed. `is_lost`
-    /// means that no newer link to `peer` has replaced it.
+    /// Reports that an outbound link to `peer` has closed. The link was opened by dialing `target`. `is_lost`
+    /// means that no newer link has replaced the closed one, so that this worker now has no link to `peer`.
     fn unlinked(self: Rc<Self>, peer: NodeId, target: &DialTarget, is_lost: bool);
 
     /// Handles an encoded control plane message that arrived on `link`.

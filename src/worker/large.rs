@@ -46,9 +46,9 @@ pub struct LargeRow {
 }
 
 impl LargeRow {
-    /// Converts `row` to a `LargeRow` if it is large, or else returns `None`. The size of a patch includes
-    /// the copies of the key name that the store writes with each element. `ticket` identifies the write when
-    /// its result is reported to the coordinator.
+    /// Converts `row` to a `LargeRow` if it is large, or else returns `None`. The store writes a copy of the
+    /// key name with each element of a patch, and these copies count toward the size of the patch. `ticket`
+    /// identifies the write when its result is reported to the coordinator.
     pub fn of(ticket: Ticket, row: &Row<'_>, buffers: &mut SharedBuffers) -> Option<LargeRow> {
         let Body::Value(value) = row.body else { return None };
         (value.len() + row.repeated_name_bytes() >= LARGE_VALUE_BYTES).then(|| LargeRow {
@@ -80,9 +80,10 @@ impl LargeRow {
         let mut batch = store.batch();
         let row = Row { key, cell, version, expiry, body: Body::Value(&self.value) };
         if row.repeated_name_bytes() > REPEATED_NAME_BYTES_MAX {
-            // The key name is stored with every element, and these copies are too large for one batch.
-            // Splitting the row gives up atomicity, but only a repair can get here: a client's write, which
-            // must be atomic, is rejected if it exceeds this limit.
+            // The key name is stored with every element, and together these copies are too large for one
+            // batch. A row that is split over several batches is not written atomically. That is acceptable
+            // because only a row sent by a repair can reach this branch: a client's write, which must be
+            // atomic, is rejected if it exceeds this limit.
             store.push_in_batches(&mut batch, row.patched_rows())?;
         } else {
             batch.push_shared(&row, Arc::new(self.value.clone()));
@@ -94,7 +95,7 @@ impl LargeRow {
     }
 }
 
-/// Interval between progress notifications to a waiting requester.
+/// Interval between progress notifications to the coordinator that is waiting for a request.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Awaits `future`. Meanwhile calls `has_progress` every [`PROGRESS_INTERVAL`], and each time that it returns
@@ -132,12 +133,13 @@ pub async fn store(worker: Rc<Worker>, row: LargeRow) {
     let (node, mut previous_commits) = (Arc::clone(worker.node()), 0);
     let mut has_new_commits =
         || std::mem::replace(&mut previous_commits, node.store.commits()) != previous_commits;
+    // The first call only records the current number of commits.
     has_new_commits();
     let guard =
         with_progress(&worker, ticket, &mut has_new_commits, worker.node().large_row_lock.lock()).await;
     if let Ticket::Op(request) = ticket {
         let store_time = time_to_store(row.value.len());
-        worker.step(|guard| guard.core.extend_deadline(request, guard.now.mono + store_time));
+        worker.step(|tick| tick.core.extend_deadline(request, tick.now.mono + store_time));
     }
     let touched = node.wait_queues.touched(std::iter::once(hash));
     let result = with_progress(&worker, ticket, has_new_commits, blocking(move || row.commit(&store))).await;
@@ -147,20 +149,20 @@ pub async fn store(worker: Rc<Worker>, row: LargeRow) {
         maintenance::log_error(error, "commit");
         maintenance::announce_state(worker.node());
     }
-    worker.step(|guard| match result {
-        Ok(()) if guard.node.store.may_have_newer_rmw(hash, timestamp) => {
-            guard.core.on_applied_superseded(guard.shell, guard.now, ticket);
+    worker.step(|tick| match result {
+        Ok(()) if tick.node.store.may_have_newer_rmw(hash, timestamp) => {
+            tick.core.on_applied_superseded(tick.shell, tick.now, ticket);
         }
         result => {
             let stored = result.map_err(|error| reason(&error));
-            guard.core.on_applied(guard.shell, guard.now, ticket, stored);
+            tick.core.on_applied(tick.shell, tick.now, ticket, stored);
         }
     });
 }
 
-/// Commits `batch`, which holds a large entry of the transaction log, and reports the result to the
-/// coordinator. The commit takes the same lock as the writes of large rows, so only one of them runs at a
-/// time.
+/// Commits `batch`, which holds a large entry of the transaction log (the stored intents and votes of
+/// transactions), and reports the result to the coordinator. The commit takes the same lock as the writes of
+/// large rows, so only one large write of either kind runs at a time.
 pub async fn commit_log_entry(worker: Rc<Worker>, ticket: Ticket, mut batch: Batch) {
     let store = Arc::clone(&worker.node().store);
     let guard = worker.node().large_row_lock.lock().await;
@@ -170,8 +172,8 @@ pub async fn commit_log_entry(worker: Rc<Worker>, ticket: Ticket, mut batch: Bat
         maintenance::log_error(error, "commit");
         maintenance::announce_state(worker.node());
     }
-    worker.step(|guard| {
-        guard.core.on_applied(guard.shell, guard.now, ticket, result.map_err(|error| reason(&error)));
+    worker.step(|tick| {
+        tick.core.on_applied(tick.shell, tick.now, ticket, result.map_err(|error| reason(&error)));
     });
 }
 
@@ -182,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_large_row_is_committed_to_its_original_cell() {
+    fn a_large_patch_is_committed_as_the_elements_of_a_collection() {
         let store = Store::in_memory();
         let mut patch = Patch::default();
         for number in 0..9_u8 {

@@ -35,8 +35,8 @@ impl Default for NodeKeyLocks {
 }
 
 impl NodeKeyLocks {
-    /// Acquires the lock of `key_hash` if it is free. Otherwise queues `waiter` if the wait policy of
-    /// `request` allows it to wait, or else rejects the request.
+    /// Acquires the lock of `key_hash` if the lock is free. If it is held, the wait policy in `request`
+    /// decides whether `waiter` is queued for the lock or the request is rejected.
     pub fn lock(&self, key_hash: u64, waiter: LockWaiter, request: LockRequest) -> LockResult {
         let Some(stripe) = self.stripe(key_hash) else { return LockResult::Acquired };
         let mut stripe = stripe.lock();
@@ -47,7 +47,8 @@ impl NodeKeyLocks {
         LockResult::Acquired
     }
 
-    /// Releases the lock of `key_hash`. Returns the waiter that now holds it, if any.
+    /// Releases the lock of `key_hash` and passes it to the next waiter, if there is one. Returns that
+    /// waiter.
     pub fn unlock(&self, key_hash: u64) -> Option<LockWaiter> {
         let mut stripe = self.stripe(key_hash)?.lock();
         let position = stripe.iter().position(|(locked, _)| *locked == key_hash)?;
@@ -95,11 +96,11 @@ mod tests {
             [locks.unlock(7), locks.unlock(7), locks.unlock(7)],
             [Some(waiter(2)), Some(waiter(3)), None]
         );
-        assert!(acquires(&locks, 7, 4), "free again");
+        assert!(acquires(&locks, 7, 4), "the lock is free again");
     }
 
     #[test]
-    fn keys_of_one_stripe_do_not_wait_for_each_other() {
+    fn different_keys_in_the_same_stripe_are_locked_independently() {
         let locks = NodeKeyLocks::default();
         // All these keys are in stripe 0.
         assert!((0..5).all(|key| acquires(&locks, key, 0)));

@@ -20,7 +20,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 pub struct AnnouncedStoreState {
     /// A [`StoreHealth`], cast to `u8`.
     state: AtomicU8,
-    /// Whether disk space is low.
+    /// Whether free disk space was low at the last check.
     is_low: AtomicBool,
 }
 
@@ -80,16 +80,16 @@ pub fn warning(node: &Node) -> Option<String> {
     let message = match (is_full, disk.is_low()) {
         (true, _) => "the disk is full: this node rejects all writes except deletes until space is freed",
         (false, true) => {
-            "the disk will soon be full: this node rejects writes once free space is below disk-reserve"
+            "the disk will soon be full: this node will reject writes once free space is below disk-reserve"
         }
         (false, false) => return None,
     };
     Some(format!("{message} ({dir}: {} MiB free, disk-reserve {} MiB)", free >> 20, reserve >> 20))
 }
 
-/// Logs a failed store operation. Two kinds of error are logged only at debug level. If the store has failed
-/// or is full, that was already logged when it was announced. If the slot is
-/// [incomplete](StorageError::Incomplete), other replicas serve the read.
+/// Logs a failed store operation. Two kinds of error are logged only at debug level. The first is that the
+/// store has failed or is full, which [`announce_state`] already logs once. The second is a read of an
+/// [incomplete](StorageError::Incomplete) slot, which is harmless because other replicas serve the read.
 pub fn log_error(error: &StorageError, operation: &str) {
     match error {
         StorageError::Poisoned { .. } | StorageError::Full { .. } | StorageError::Incomplete => {

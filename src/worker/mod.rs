@@ -46,8 +46,8 @@ use crate::worker::shell::WorkerShell;
 pub use shell::tag_of;
 pub use start::start;
 
-/// Timer granularity. The coordinator may handle a deadline up to this much too late, so that under load one
-/// wakeup of the timer handles many deadlines.
+/// The maximum delay with which the coordinator handles a deadline. Allowing this delay lets one wakeup of
+/// the timer handle many deadlines under load.
 const TIMER_GRANULARITY: Duration = Duration::from_millis(5);
 
 /// One worker. Confined to its thread, where tasks share it through `Rc`.
@@ -63,14 +63,14 @@ pub struct Worker {
     tick_wakeup: Notify,
     /// Whether the end of the current event-loop iteration has been scheduled.
     is_tick_end_due: Cell<bool>,
-    /// Wakes the timer task, which lets the coordinator handle its deadlines, if that task would otherwise
-    /// sleep past the next deadline.
+    /// Wakes the timer task if it would otherwise sleep past the next deadline. The *timer task* calls the
+    /// coordinator when one of the coordinator's deadlines is due.
     timer_wakeup: Notify,
     /// The time until which the timer task is sleeping.
     timer_deadline: Cell<MonoMicros>,
     /// Average duration of a disk read in the latest batch of reads.
     read_latency: Cell<Duration>,
-    /// Members for which this worker has a dial task.
+    /// The members for which this worker has spawned a task that keeps an outbound link open.
     dialed: RefCell<HashSet<NodeId>>,
     control_plane: OnceCell<Rc<dyn ControlPlane>>,
     is_stop_requested: Cell<bool>,
@@ -105,7 +105,8 @@ struct State {
 }
 
 /// The context of one *step*: a piece of synchronous work that has exclusive access to the worker's
-/// coordinator and shell. An event-loop iteration (tick) consists of many steps.
+/// coordinator and shell. An event-loop iteration (tick) consists of many steps, so despite the name, a
+/// `Tick` lasts for only a part of an iteration.
 pub struct Tick<'a> {
     pub core: &'a mut Coordinator,
     pub shell: &'a mut WorkerShell,
@@ -199,8 +200,9 @@ impl Worker {
         inspect(&self.state.borrow().core)
     }
 
-    /// Starts an operation on behalf of an async task, and returns a future of its outcome. `start` must pass
-    /// the given [`Tag`] to the coordinator, because the tag routes the outcome to the future.
+    /// Starts an operation on behalf of an async task, and returns a future of the operation's outcome. The
+    /// closure `start` must pass the [`Tag`] that it receives to the coordinator, because the tag routes the
+    /// outcome to the future.
     pub fn execute(
         self: &Rc<Self>,
         start: impl FnOnce(&mut Coordinator, &mut WorkerShell, Now, Tag),

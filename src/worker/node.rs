@@ -43,9 +43,9 @@ pub struct Node {
     /// The node's persisted identity, including the history of its incarnation numbers.
     pub identity: LocalIdentity,
     /// The actor ID under which this process writes counter and sibling cells. An actor computes each new row
-    /// of its cell from the previous row in its own store, so it must never continue after losing one of
-    /// those rows. The ID is therefore random for each start: no earlier process has used it, even if the
-    /// disk or unsynced writes were lost.
+    /// of its cell from the previous row in its own store. If that previous row had been lost, the new row
+    /// would overwrite updates that other replicas still hold. The ID is therefore chosen at random at each
+    /// start, so that no earlier process has used it, even if the disk or unsynced writes were lost.
     pub actor: Actor,
     /// The *writer ID*, which identifies this node as the author of the list elements that it pushes, and of
     /// the increments that it commits by compare-and-set or in a transaction.
@@ -69,8 +69,8 @@ pub struct Node {
     pub clock: Arc<HybridClock>,
     /// Messages rejected because the sender's clock was too far ahead.
     pub clock_rejections: AtomicU64,
-    /// The rings of the current topology. There are several because a ring transition involves both old and
-    /// new owners. All are empty until the cluster has bootstrapped.
+    /// The rings of the current topology. There are several rings because a ring transition involves both old
+    /// and new owners. All rings are empty until the cluster has bootstrapped.
     pub rings: ArcSwap<Rings>,
     /// The topology, or `None` until the cluster has bootstrapped. Changed only by
     /// [`Node::install_topology`].
@@ -79,7 +79,7 @@ pub struct Node {
     pub control: ArcSwap<ControlStatus>,
     /// Peer connectivity and queue statistics.
     pub peers: PeerTable,
-    /// Number of connected clients, which is published by gossip.
+    /// The number of connected clients. Gossip publishes this number to the peers.
     pub clients: AtomicUsize,
     /// Whether the ACL users have been loaded since startup.
     pub are_users_loaded: AtomicBool,
@@ -140,6 +140,9 @@ impl Node {
             // empty and has kept only the topology.
             store.set_flush_versions(&topology.flush_versions_by_database())?;
         }
+        // The hybrid logical clock resumes from the *clock mark*, a persisted upper bound on the timestamps
+        // in the store. The mark may be slightly in the future, so wait briefly for the wall clock to catch
+        // up.
         std::thread::sleep(store.startup_delay(UnixMillis(wall_us() / 1_000)));
         let clock = HybridClock::new(config.max_clock_drift_ms);
         clock.set_trusted(false);
@@ -227,29 +230,31 @@ impl Node {
     }
 
     /// The incarnation number of this process, which increases at every start. It also increases at runtime
-    /// if the cluster has seen a higher number for this node. That number was used before the node lost its
-    /// disk, or by a process that ran on another copy of the data directory.
+    /// if the cluster has seen a higher number for this node. That can happen if the node used the higher
+    /// number before it lost its disk, or if a process that ran on another copy of the data directory used
+    /// it.
     pub fn incarnation(&self) -> u64 {
         self.identity.incarnation()
     }
 
-    /// Moves to an incarnation number above `incarnation`, and publishes the new number in the topology.
+    /// Switches to an incarnation number above `incarnation`, and publishes the new number in the topology.
     /// Called when the data directory turns out to be a stale copy: another process has used `incarnation`
     /// since the copy was made. May block on disk I/O.
     pub fn advance_incarnation(&self, incarnation: u64) -> Result<(), StorageError> {
         self.identity.advance_if_stale(&self.store, incarnation, &self.ring())?;
         self.install_topology(|current| {
             let mut topology = current?.clone();
-            // This node's member entry gets a new disk ID, because the node has lost the Paxos promises that
-            // it made after the copy was taken, and Paxos counts no votes under the old ID. The entry was
-            // valid when the node joined, so `renew` does not reject it as invalid.
+            // The node has lost the Paxos promises that it made after the copy was taken, so its votes must
+            // no longer count. Changing the *disk ID* in its member entry achieves that: an owner's votes
+            // count only while this ID equals the one that the ring has recorded for the owner. An error from
+            // `renew` can be ignored, because the entry was already valid when the node joined.
             let member = Member { disk_id: self.incarnation(), ..self.member() };
             topology.renew(&member).ok()?.any().then_some(topology)
         })
         .map(|_| ())
     }
 
-    /// Shuts the process down gracefully after a fatal error that needs an operator.
+    /// Shuts the process down gracefully after a fatal error whose cause the operator must fix.
     pub fn stop_with_error(&self, reason: &str) {
         if self.fatal_error.set(reason.to_string()).is_ok() {
             tracing::error!(reason, "stopping");
@@ -258,7 +263,8 @@ impl Node {
         let _ = signal_hook::low_level::raise(signal_hook::consts::SIGTERM);
     }
 
-    /// Whether `member` at `incarnation` is expired: it was down for too long and has not yet rejoined empty.
+    /// Whether the process of `member` that has the incarnation number `incarnation` is an expired member:
+    /// the node was down for longer than the grace period, and has not yet rejoined with an empty store.
     pub fn is_expired_member(&self, member: NodeId, incarnation: u64) -> bool {
         let topology = self.topology.load();
         (**topology).as_ref().is_some_and(|topology| topology.is_expired(member, incarnation))
@@ -286,7 +292,8 @@ impl Node {
         self.gossip_matches(member, |state| state.is_incomplete)
     }
 
-    /// Whether there is gossip state from `peer` that satisfies `predicate`.
+    /// Whether the state that `peer` has published by gossip satisfies `predicate`. Returns `false` if no
+    /// state has been received from `peer`.
     fn gossip_matches(&self, peer: NodeId, predicate: impl Fn(&NodeState) -> bool) -> bool {
         self.control.load().peer(peer).and_then(|view| view.node_state.as_ref()).is_some_and(predicate)
     }
@@ -367,9 +374,9 @@ impl Node {
         if let Some(current) = &*current
             && current.plan.era() != topology.plan.era()
         {
-            // The era changes when an operator forces a recovery after a majority of the owners was lost. A
-            // forced recovery reassigns slots without streaming their data, so this node serves no replica
-            // reads for its new slots until anti-entropy has completed.
+            // The *era* counts the recoveries that an operator has forced after losing a quorum of the
+            // owners. A forced recovery reassigns slots without streaming their data, so this node serves no
+            // replica reads for its new slots until anti-entropy has completed.
             let mut new_slots = identity::shared_slots(&rings.joint, self.id);
             new_slots.subtract(&identity::shared_slots(&self.rings.load().current, self.id));
             self.store.mark_incomplete(&new_slots)?;
@@ -424,7 +431,7 @@ impl Node {
         (0..self.mailboxes.len()).for_each(|index| self.on_worker(index, task.clone()));
     }
 
-    /// Runs `task` on the control plane.
+    /// Runs `task` on the control plane's worker, with the control plane as its argument.
     pub fn on_control_plane(&self, task: impl FnOnce(Rc<dyn ControlPlane>) + Send + 'static) {
         self.on_worker(0, move |worker| {
             if let Some(plane) = worker.control_plane() {

@@ -1,8 +1,9 @@
-//! The coordinator's I/O shell in the server: the current write batch, the peer send queues, and the outcomes
-//! to deliver.
+//! The shell that performs the coordinator's I/O in the server. It holds the current write batch, the send
+//! queues to peers, and the outcomes (results of operations) that have yet to be delivered to client
+//! sessions.
 //!
 //! Nothing here blocks. The coordinator's effects are buffered, and the worker executes them at the end of
-//! the event-loop iteration ([`super::Worker::end_tick`]).
+//! the event-loop iteration ([`super::Worker::end_tick`]). The code calls such an iteration a *tick*.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -45,13 +46,14 @@ pub fn session_of(tag: Tag) -> Option<(u32, u32)> {
 }
 
 /// Number of read-modify-writes after which an event-loop iteration ends early. Each read-modify-write takes
-/// two network hops: to the primary, and from there to the other replicas. With unbounded iterations, each
-/// node would sit idle while the previous one processes a whole batch. Shorter iterations let the nodes work
-/// at the same time.
+/// two network hops: to the primary, and from there to the other replicas. If an iteration could start any
+/// number of them, each node on that path would sit idle while the node before it processed a whole batch.
+/// Shorter iterations let the nodes work at the same time.
 const RMWS_PER_TICK_MAX: usize = 32;
 /// When a key is logged, it is truncated to this many bytes.
 const LOGGED_KEY_BYTES_MAX: usize = 128;
-/// Minimum interval, per worker, between log lines that a client can trigger at will.
+/// Minimum interval between two log lines that a client can trigger, so that clients cannot flood the log. It
+/// applies to each worker separately.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A rate limiter for log lines.
@@ -73,7 +75,7 @@ impl LogLimiter {
 /// The immediate result of a local read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LocalReadResult {
-    /// There was no local read.
+    /// There has been no local read since the result was last reset.
     Nothing,
     /// A record of this many bytes was found in memory.
     Bytes(usize),
@@ -99,7 +101,7 @@ pub struct BatchEntry {
 }
 
 impl BatchEntry {
-    /// An entry that is not a row, and that no operation waits for.
+    /// An entry that is not a row, such as a hint. No operation waits for its commit.
     const UNTRACKED: BatchEntry = BatchEntry { ticket: Ticket::Ignored, register_row: None };
 
     fn row(ticket: Ticket, row: &Row<'_>) -> BatchEntry {
@@ -114,10 +116,12 @@ pub struct WorkerShell {
     node: Arc<Node>,
     /// The rows of this event-loop iteration.
     pub batch: Batch,
-    /// One entry for each row, hint and transaction log entry in the batch. It identifies the operation to
-    /// notify after the commit.
+    /// One entry for each row, hint and transaction log entry in the batch. Each entry identifies the
+    /// operation to notify after the commit.
     pub batch_entries: Vec<BatchEntry>,
-    /// Outcomes to deliver to sessions, each with its connection index and command sequence number.
+    /// Outcomes to deliver to sessions. Each comes with the index of its connection and the sequence number
+    /// of its command. The outcome of a write may also have a [`Receipt`], which describes how far the write
+    /// has been replicated.
     pub finished: Vec<((u32, u32), Outcome, Option<Receipt>)>,
     /// Operations of this worker that have been granted the key lock that they waited for, each with the hash
     /// of the key.
@@ -140,7 +144,8 @@ pub struct WorkerShell {
     pub flush_versions: Vec<(Ticket, DatabaseRange, Version)>,
     /// The send queues to peers.
     pub outboxes: Outboxes,
-    /// The channel to each async task that waits for an outcome. The task's tag contains its index here.
+    /// For each async task that waits for an outcome, the channel on which to send that outcome. The task's
+    /// tag contains the channel's index in this slab.
     waiting_tasks: Slab<oneshot::Sender<(Outcome, Option<Receipt>)>>,
     sibling_log_limiter: LogLimiter,
 }
@@ -188,13 +193,15 @@ impl WorkerShell {
         self.rmws_started = 0;
     }
 
-    /// Whether no work remains before the iteration may end.
+    /// Whether the iteration may end: no outcome remains to be delivered, no operation to be resumed with a
+    /// granted lock, and no batch entry to be committed.
     pub fn is_idle(&self) -> bool {
         self.finished.is_empty() && self.granted_locks.is_empty() && self.batch_entries.is_empty()
     }
 }
 
-/// A string produced by a read-modify-write.
+/// A string value that a read-modify-write has produced. This wrapper lets a [`Bytes`] refer to the string
+/// without copying it.
 struct SharedValue(Arc<Vec<u8>>);
 
 impl AsRef<[u8]> for SharedValue {
@@ -215,7 +222,7 @@ pub fn record_reply_link(ticket: Ticket) -> Option<LinkId> {
 pub fn wants_versions(ticket: Ticket) -> bool {
     match ticket {
         Ticket::Versions(_) => true,
-        Ticket::Peer { reply_kind: response_kind, .. } => response_kind == PeerReplyKind::DigestReply,
+        Ticket::Peer { reply_kind, .. } => reply_kind == PeerReplyKind::DigestReply,
         Ticket::Op(_)
         | Ticket::CasAccepted { .. }
         | Ticket::Transaction(_)
@@ -318,8 +325,8 @@ impl coordinator::Shell for WorkerShell {
                 self.last_read = LocalReadResult::Bytes(record.assembled_bytes());
                 Some(record)
             }
-            // This includes store errors: the read is repeated on a disk thread, which reports the error if
-            // it occurs again.
+            // The read is deferred. That also happens if the store has returned an error: the read is then
+            // repeated on a disk thread, which reports the error if it occurs again.
             _ => {
                 self.last_read = LocalReadResult::Deferred;
                 self.disk_reads.push(DiskRead { ticket, key: KeyBuf::of(key) });
@@ -370,7 +377,7 @@ impl coordinator::Shell for WorkerShell {
             return self.finished.push((command, outcome, receipt));
         }
         // A task gets its outcome immediately, so that a read served from memory does not wait for the
-        // iteration to end. If the task is gone, the outcome is dropped.
+        // iteration to end. If the task has stopped waiting, the outcome is dropped.
         if let Some(task) =
             self.waiting_tasks.try_remove(usize::try_from(tag.0 & !TASK_TAG_BIT).unwrap_or(usize::MAX))
         {

@@ -19,14 +19,15 @@ use crate::worker::{TIMER_GRANULARITY, Worker, links};
 const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of blocking disk I/O threads per worker.
 pub(super) const DISK_THREADS_MAX: usize = 16;
-/// Nice value of the control plane's disk threads, so that background maintenance yields to threads that
-/// serve clients.
+/// The `nice` value of the control plane's disk threads. It gives background maintenance a lower scheduling
+/// priority than the threads that serve clients.
 const BACKGROUND_NICENESS: i32 = 5;
 /// How long commands in progress may take to finish during shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs worker `index` of `node` on this thread, serving `clients` until shutdown. `on_start` starts any
-/// additional tasks.
+/// Runs worker `index` of `node` on this thread, serving `clients` until shutdown. `tasks` is the receiving
+/// end of the worker's mailbox. `on_start` is called once the worker has been created, and may spawn
+/// additional async tasks.
 pub fn start(
     index: usize,
     node: Arc<Node>,
@@ -36,6 +37,7 @@ pub fn start(
 ) -> std::io::Result<()> {
     let mut builder = runtime::Builder::new_current_thread();
     builder.enable_all().max_blocking_threads(DISK_THREADS_MAX).thread_name(format!("gyre-disk-{index}"));
+    // Worker 0 runs the control plane.
     if index == 0 {
         builder.on_thread_start(lower_priority);
     }
@@ -46,7 +48,8 @@ pub fn start(
     Ok(())
 }
 
-/// Lowers this thread's scheduling priority. Linux only: elsewhere the call would affect the whole process.
+/// Lowers this thread's scheduling priority. Does so only on Linux, because on other systems the call would
+/// affect the whole process.
 fn lower_priority() {
     #[cfg(target_os = "linux")]
     if let Err(error) = rustix::process::setpriority_process(None, BACKGROUND_NICENESS) {
@@ -109,18 +112,19 @@ async fn run(
 }
 
 /// The coordinator's timer loop. It calls [`Coordinator::tick`] at each of the coordinator's deadlines, and
-/// periodically if there is none. It sleeps in between, because every call costs an event-loop iteration.
+/// periodically if there is none. It sleeps between these calls instead of polling, because every call costs
+/// an event-loop iteration.
 async fn run_timer(worker: Rc<Worker>) {
     loop {
         let now = worker.now().mono;
         let deadline = worker.next_timer_deadline(now);
         worker.timer_deadline.set(deadline);
-        // If woken early, recompute the next deadline.
+        // If `timer_wakeup` ends the sleep before the deadline, the loop only computes the deadline again.
         if tokio::time::timeout(deadline.since(now), worker.timer_wakeup.notified()).await.is_err() {
             worker.resume_backpressured();
             worker.step(|tick| {
-                tick.shell.outboxes.for_each_large_request(|request, progressed_at| {
-                    tick.core.extend_deadline(request, progressed_at);
+                tick.shell.outboxes.for_each_large_request(|request, timeout_start| {
+                    tick.core.extend_deadline(request, timeout_start);
                 });
                 tick.core.tick(tick.shell, tick.now);
             });
@@ -139,8 +143,8 @@ async fn close_overdue(worker: Rc<Worker>) {
 /// Waits a bounded time for commands in progress to finish, then closes all connections.
 async fn stop(worker: &Rc<Worker>) {
     worker.clients.stop_accepting();
-    // `operations` also counts the operations that peers have forwarded to this node, because clients of
-    // those peers are waiting for them.
+    // `Worker::operations` includes the operations that peers have forwarded to this node. These must finish
+    // too, because clients of those peers are waiting for the results.
     let is_busy = || worker.clients.are_busy() || worker.operations() > 0;
     let drained = async {
         loop {

@@ -17,7 +17,7 @@ use crate::worker::{Tick, Worker, large, maintenance};
 /// Maximum number of times that the worker delivers outcomes and commits the batch before it flushes the
 /// sockets. It repeats these steps because delivered outcomes may unblock further requests.
 const ROUNDS_MAX: usize = 64;
-/// Target duration of the batch of disk reads given to one thread.
+/// Disk reads are handed to threads in batches. A batch should take about this long.
 const READ_BATCH_DURATION: Duration = Duration::from_micros(300);
 
 impl Worker {
@@ -69,13 +69,13 @@ impl Worker {
         self.wake_timer();
     }
 
-    /// Persists an upper bound on all timestamps that this node has assigned, before any of them is sent to a
-    /// peer. This is done even if no row is stored locally. After a restart, the node therefore never assigns
-    /// a timestamp below that of an acknowledged write.
+    /// Persists an upper bound on all timestamps that this node has assigned, before any of those timestamps
+    /// is sent to a peer. This is done even if no row is stored locally. After a restart, the node therefore
+    /// never assigns a timestamp below that of an acknowledged write.
     ///
-    /// A store that rejects all writes after a failure cannot persist the bound. The node then relies on
-    /// clock agreement: after the restart it waits until a majority of members agrees on the time, and
-    /// assumes that this time is later than all timestamps that it assigned before.
+    /// A store that rejects all writes after a failure cannot persist the bound. The node then relies on the
+    /// cluster time instead. After the restart, it waits until a majority of the members agrees on the time,
+    /// and it assumes that the agreed time is later than all timestamps that it assigned before the restart.
     fn persist_clock(&self) {
         if self.control_plane.get().is_some() {
             // The control plane assigns no timestamps, and must not block on the disk.
@@ -171,7 +171,9 @@ fn grant_locks(tick: &mut Tick<'_>) {
     }
 }
 
-/// Commits the iteration's rows as one batch, and reports the result to the coordinator.
+/// Commits the iteration's rows as one batch, and reports the result to the coordinator. A register row is
+/// reported as possibly superseded if a read-modify-write with a later version may have read the key without
+/// seeing that row.
 fn commit(tick: &mut Tick<'_>) {
     if tick.shell.batch_entries.is_empty() {
         return;
@@ -182,8 +184,8 @@ fn commit(tick: &mut Tick<'_>) {
     maintenance::announce_state(tick.node);
     let mut entries = std::mem::take(&mut tick.shell.batch_entries);
     let may_be_superseded = |(hash, hlc)| result.is_ok() && tick.node.store.may_have_newer_rmw(hash, hlc);
-    for BatchEntry { ticket, register_row: string } in entries.drain(..) {
-        if ticket != Ticket::Ignored && string.is_some_and(may_be_superseded) {
+    for BatchEntry { ticket, register_row } in entries.drain(..) {
+        if ticket != Ticket::Ignored && register_row.is_some_and(may_be_superseded) {
             tick.core.on_applied_superseded(tick.shell, tick.now, ticket);
         } else {
             tick.core.on_applied(tick.shell, tick.now, ticket, result.as_ref().copied().map_err(reason));
@@ -194,13 +196,14 @@ fn commit(tick: &mut Tick<'_>) {
     }
 }
 
+/// Waits until the send queue to the requesting peer has room for the reply, and then performs `read`.
 async fn read_after_backpressure(worker: Rc<Worker>, read: DiskRead) {
     worker.wait_for_reply_capacity(read.ticket).await;
     read_from_disk(worker, vec![read]).await;
 }
 
-/// Once the records that a batch of disk reads has collected take this many bytes, they are delivered before
-/// the remaining reads of the batch continue.
+/// Limits the memory that a batch of disk reads uses. Once the records that it has read add up to this many
+/// bytes, they are passed to the coordinator before the remaining reads of the batch continue.
 const READ_BATCH_BYTES_MAX: usize = 16 << 20;
 
 async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {
@@ -245,9 +248,10 @@ async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {
     }
 }
 
-/// Reads a large collection that is not in memory. If the read has asked not to wait for a slow load
-/// ([`Projection::WholeIfReady`]), the coordinator is told at once that the collection is large. The
-/// collection is then loaded for later reads, if it fits in the row cache.
+/// Reads a large collection that is not in memory. If the requester does not want to wait for the collection
+/// to be loaded ([`Projection::WholeIfReady`]), the coordinator is told at once that the collection is large,
+/// and receives no record. The collection is still loaded for later reads, provided that it fits in the row
+/// cache.
 async fn read_large(worker: Rc<Worker>, DiskRead { ticket, key }: DiskRead) {
     let store = Arc::clone(&worker.node().store);
     if key.key().projection == Projection::WholeIfReady {

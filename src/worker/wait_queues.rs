@@ -1,13 +1,15 @@
 //! Wait queues for blocking commands such as `BLPOP`. A key's primary keeps the FIFO queue of the *waiters*:
 //! the clients that are blocked on that key.
 //!
-//! A waiter is either a *consumer*, which removes what it finds (such as `BLPOP`), or a stream reader, which
-//! does not. All stream readers are woken together, but consumers are woken one at a time.
+//! A waiter is either a *consumer* or a *stream reader*. A consumer, such as a client in `BLPOP`, removes the
+//! data that it finds. A stream reader, such as a client in `XREAD`, leaves the data in place. All stream
+//! readers are woken together, but consumers are woken one at a time.
 //!
 //! A woken consumer keeps its queue position while it retries its command. The next consumer is woken when
 //! the key changes (for example, by the first consumer's pop) or when the first consumer leaves the queue. If
 //! both happen, only one more consumer is woken, because two consumers that retry concurrently could be
-//! served out of order. If another client takes the data first, the consumer returns to its old position.
+//! served out of order. If another client takes the data before the woken consumer does, the consumer waits
+//! again at its old position.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -21,8 +23,8 @@ use tokio::sync::oneshot;
 pub struct WaitCondition {
     /// The key must be a collection of this kind.
     pub kind: ElementKind,
-    /// For stream readers: the [newest entry](newest_entry) must differ from this one. All such readers are
-    /// woken together.
+    /// For a stream reader, the last entry that it has seen, as identified by [`newest_entry`]. The condition
+    /// is met once the stream's newest entry is a different one. `None` for a consumer.
     pub last_seen_entry: Option<u64>,
 }
 
@@ -49,7 +51,7 @@ struct BlockedClient {
     db: u8,
     key: Vec<u8>,
     condition: WaitCondition,
-    /// `None` once the waiter has been woken.
+    /// The channel that wakes the waiter. `None` once the waiter has been woken.
     wake: Option<oneshot::Sender<()>>,
 }
 
@@ -74,12 +76,13 @@ pub struct WaitQueues {
     remote_waiters: Mutex<HashMap<u64, oneshot::Sender<()>>>,
 }
 
-/// The keys that have waiters and that a pending commit writes.
+/// The keys that an upcoming commit writes and on which clients are waiting.
 pub struct TouchedKeys {
     hashes: BTreeSet<u64>,
     /// The sequence number that the next waiter would have received when `hashes` was computed. A waiter with
-    /// this number or a higher one joined later, so `hashes` may lack its key. It may still have checked that
-    /// key before the commit, and must not miss the commit.
+    /// this number or a higher one joined later, so `hashes` may lack its key. If such a waiter checked its
+    /// key before the commit, it would miss the new data. So [`WaitQueues::committed`] also checks the queues
+    /// of all such waiters.
     next: u64,
 }
 
@@ -113,8 +116,8 @@ impl WaitQueues {
         WaitQueueEntry { queues: self, hash, position, store, now, woken }
     }
 
-    /// Registers the remote waiter with the unique ID `waiter_id`. The receiver completes when the waiter is
-    /// [canceled](WaitQueues::cancel_remote).
+    /// Registers the remote waiter with the unique ID `waiter_id`. The returned receiver completes when the
+    /// waiter is [canceled](WaitQueues::cancel_remote).
     pub fn register_remote(&self, waiter_id: u64) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();
         self.remote_waiters.lock().insert(waiter_id, sender);
@@ -126,7 +129,8 @@ impl WaitQueues {
         self.remote_waiters.lock().remove(&waiter_id);
     }
 
-    /// Selects the keys in `hashes` that have waiters. Must be called before the commit.
+    /// Selects the keys that have waiters from `hashes`, the hashes of the keys that a commit will write.
+    /// Call this before the commit, and pass the result to [`WaitQueues::committed`] afterwards.
     pub fn touched(&self, hashes: impl Iterator<Item = u64>) -> TouchedKeys {
         let next = self.next.load(Ordering::SeqCst);
         if self.count.load(Ordering::SeqCst) == 0 {
@@ -159,7 +163,8 @@ impl WaitQueue {
     /// nothing if a consumer was already woken for the same state of the record.
     fn wake(&mut self, store: &Store, now: UnixMillis) {
         let Some(first) = self.waiters.values().next() else { return };
-        // If the record is not in memory, the waiters must check for themselves.
+        // If the record is not in memory, the conditions cannot be checked here. They are then assumed to be
+        // met, and each woken waiter checks the key by retrying its command.
         let record = store.try_read(KeyRef::new(first.db, &first.key)).ok().flatten();
         let digest = record.as_ref().map(Record::digest);
         let is_empty = record.as_ref().is_some_and(|record| record.kind(now).is_none());
@@ -251,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_waiter_is_woken_by_a_change_or_by_the_first_leaving_but_not_by_both() {
+    fn only_one_more_consumer_is_woken_if_the_key_changes_and_the_woken_consumer_leaves() {
         let (queues, store) = (WaitQueues::default(), Store::in_memory());
         let join = |since| queues.join(&store, NOW, KeyRef::new(0, b"k"), LIST, Hlc(since));
         let (first, second) = (join(1), join(2));

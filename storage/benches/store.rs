@@ -2,7 +2,10 @@
 //!
 //! `cargo bench -p gyre-storage --features rocksdb --bench store -- [seconds] [threads] [hot | commit]`
 //!
-//! With `hot`, only reads of cached keys are measured. With `commit`, only commits are measured.
+//! `seconds` is the duration of the longest timed measurements, and `threads` is the number of threads that
+//! commit. With `hot`, only reads of cached keys and the computation of ring positions are measured. With
+//! `commit`, only commits are measured. In the output, "engine" means that the reads go to RocksDB instead of
+//! the row cache.
 #![allow(clippy::indexing_slicing, reason = "a benchmark may panic")]
 
 use std::time::{Duration, Instant};
@@ -48,50 +51,50 @@ fn main() {
     let seconds = arguments.first().and_then(|s| s.parse().ok()).unwrap_or(5);
     let threads: u64 = arguments.get(1).and_then(|s| s.parse().ok()).unwrap_or(1);
     let duration = Duration::from_secs(seconds);
-    println!("{:44} {:>10} {:>12} {:>12}", "operation", "k/s", "wall ns", "cpu ns");
+    println!("{:56} {:>10} {:>12} {:>12}", "operation", "1000 ops/s", "wall ns/op", "CPU ns/op");
 
     let dir = tempfile::tempdir().expect("a temporary directory");
     let store = Store::open(&options(dir.path())).expect("a store");
     if arguments.get(2).is_some_and(|mode| mode == "hot") {
         fill(&store, 100_000);
-        measure("ring position only", || key_positions(duration / 2));
-        measure("read, row cache, warm 100 k keys", || hot_reads(&store, duration));
+        measure("compute a key's ring position", || key_positions(duration / 2));
+        measure("read 100,000 keys that are in the row cache", || hot_reads(&store, duration));
         return;
     }
     if arguments.get(2).is_some_and(|mode| mode == "commit") {
-        measure("commit, 16 rows of 64 B", || {
+        measure("commit, 16 rows of 64 B (per row)", || {
             on_threads(threads, |thread| commits(&store, thread, duration, ROWS_PER_BATCH))
         });
         return;
     }
-    measure("batch push only", || push_only(duration / 4));
-    measure("commit, 16 rows of 64 B", || {
+    measure("add a row to a batch, without committing", || push_only(duration / 4));
+    measure("commit, 16 rows of 64 B (per row)", || {
         on_threads(threads, |thread| commits(&store, thread, duration, ROWS_PER_BATCH))
     });
     measure("commit, 1 row", || on_threads(threads, |thread| commits(&store, thread + 50, duration / 2, 1)));
     println!("{:?}", store.stats());
-    measure("read, row cache or engine, random", || reads(&store, duration / 2));
-    measure("read, row cache, warm 100 k keys", || hot_reads(&store, duration / 2));
+    measure("read random keys from the row cache or the engine", || reads(&store, duration / 2));
+    measure("read 100,000 keys that are in the row cache", || hot_reads(&store, duration / 2));
     drop(store);
 
     let cold = StoreOptions { row_cache_bytes: 0, ..options(dir.path()) };
     let store = Store::open(&cold).expect("a store");
-    measure("read, engine, several level-0 files", || reads(&store, duration / 2));
-    measure("try_read, engine", || try_reads(&store, duration / 2));
-    measure("read of absent keys", || absent_reads(&store, duration / 4));
-    measure("count_keys", || count_all(&store));
-    measure("scan, pages of 1000", || scan_all(&store, 1000, usize::MAX));
+    measure("read from the engine, with several level-0 files", || reads(&store, duration / 2));
+    measure("try_read (no disk I/O) from the engine", || try_reads(&store, duration / 2));
+    measure("read absent keys", || absent_reads(&store, duration / 4));
+    measure("count_keys (per key)", || count_all(&store));
+    measure("scan, pages of 1000 (per key)", || scan_all(&store, 1000, usize::MAX));
     measure("scan, pages of 10 (per key)", || scan_all(&store, 10, 300));
-    measure("compact", || store.compact().map(|()| KEYS).expect("a compaction"));
-    measure("read, engine, compacted", || reads(&store, duration / 2));
-    measure("count_keys, compacted", || count_all(&store));
+    measure("compact (per key)", || store.compact().map(|()| KEYS).expect("a compaction"));
+    measure("read from the engine, after compaction", || reads(&store, duration / 2));
+    measure("count_keys, after compaction (per key)", || count_all(&store));
     println!("{:?}", store.stats());
     drop(store);
 
     let dir = tempfile::tempdir().expect("a temporary directory");
     let store = Store::open(&StoreOptions { row_cache_bytes: 0, ..options(dir.path()) }).expect("a store");
     fill(&store, 200_000);
-    measure("read, engine, all in the memtable", || memtable_reads(&store, duration / 2, 200_000));
+    measure("read from the engine, all keys in memtables", || memtable_reads(&store, duration / 2, 200_000));
 }
 
 /// Runs `work`, which returns the number of operations that it performed, and prints the throughput and the
@@ -101,7 +104,7 @@ fn measure(label: &str, work: impl FnOnce() -> u64) {
     let operations = work().max(1);
     let (wall, cpu) = (nanos(started.elapsed()), cpu_nanos() - cpu);
     println!(
-        "{:44} {:>10.1} {:>12} {:>12}",
+        "{:56} {:>10.1} {:>12} {:>12}",
         label,
         operations as f64 * 1e6 / wall as f64,
         wall / operations,

@@ -23,7 +23,8 @@ fn main() {
         return run_case(1_000, 1_000);
     }
     println!(
-        "| keys due | keys that expire later | swept in | per key | a pass with nothing due | MB before, after, compacted |"
+        "| expired keys | keys that expire later | sweep time | per key | time of a second sweep, with no \
+         expired keys | MB before the sweep, after it, after compaction |"
     );
     println!("|---|---|---|---|---|---|");
     for (due, later) in [(10_000, 0), (10_000, 1_000_000), (100_000, 0), (100_000, 1_000_000), (1_000_000, 0)]
@@ -43,7 +44,7 @@ fn run_case(due: u64, later: u64) {
     let before = store.stats().engine.table_bytes;
     let (swept, elapsed) = sweep(&store);
     assert_eq!(swept as u64, due, "every expired key is swept");
-    let (_, idle) = sweep(&store);
+    let (_, second_sweep_time) = sweep(&store);
     let after = store.stats().engine.table_bytes;
     store.compact().expect("a compaction");
     let compacted = store.stats().engine.table_bytes;
@@ -52,10 +53,11 @@ fn run_case(due: u64, later: u64) {
     println!(
         "| {due} | {later} | {:.2} s | {micros_per_key:.1} µs | {} µs | {mb} |",
         elapsed.as_secs_f64(),
-        idle.as_micros()
+        second_sweep_time.as_micros()
     );
 }
 
+/// Sweeps all keys that have expired at [`SOON`]. Returns the number of swept keys and the time taken.
 fn sweep(store: &Store) -> (usize, Duration) {
     let (started, mut swept, mut pass) = (Instant::now(), 0, Some(SweepPass::default()));
     while let Some(from) = pass {

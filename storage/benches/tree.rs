@@ -1,7 +1,10 @@
-//! Benchmarks of the Merkle trees: size, initial build, rehashing dirty segments, and commit throughput
-//! during hashing.
+//! Benchmarks of the Merkle trees. They measure the size of the trees, the time to build them and to update
+//! them after writes, and the commit throughput while the trees are being updated.
 //!
 //! `cargo bench -p gyre-storage --features rocksdb --bench tree -- [seconds] [all | size | commits]`
+//!
+//! With `size`, only the size and the hashing times are measured. With `commits`, only the commit throughput
+//! is measured, in runs of `seconds` each.
 //!
 //! Two data sets of a million keys each are used. In the first, the keys are spread over the whole ring, as
 //! on a small node (61 keys per slot). In the second, they are in only 16 of the 16,384 slots, which makes
@@ -19,8 +22,8 @@ use gyre_storage::{
 const KEYS: u64 = 1_000_000;
 const VALUE_BYTES: usize = 64;
 const ROWS_PER_BATCH: usize = 16;
-/// Each slot is divided into 16 *segments*. A commit marks the segments that it changes as *dirty*, and those
-/// must be hashed again.
+/// Each slot is divided into 16 *segments*. A commit marks the segments that it changes as *dirty*, and a
+/// dirty segment must be hashed again to update its slot's Merkle tree.
 const SEGMENTS: u64 = SLOTS as u64 * 16;
 /// The number of segments that must be hashed per second if every segment becomes dirty once per
 /// `repair-interval` (600 seconds).
@@ -96,23 +99,24 @@ fn measure_tree(name: &str, key: fn(u64) -> Vec<u8>) {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let store = open(dir.path());
     put(&store, (0..KEYS).map(key), 1);
-    timed("hash all, rows in memtables and level 0", || store.refresh_tree(usize::MAX)).expect("hashing");
+    timed("initial build, before compaction", || store.refresh_tree(usize::MAX)).expect("hashing");
     store.compact().expect("a compaction");
-    let (tree, rows) = (store.tree_stats(), store.stats().engine.table_bytes);
+    let (tree, table_bytes) = (store.tree_stats(), store.stats().engine.table_bytes);
     let user_bytes = KEYS * (key(0).len() + VALUE_BYTES) as u64;
     let share = |whole: u64| 100.0 * tree.bytes as f64 / whole as f64;
     println!(
-        "  {} leaves, {} bytes: {:.3} % of {user_bytes} bytes of keys and values, {:.3} % of {rows} bytes in files",
+        "  the trees have {} leaves and take {} bytes, which is {:.3} % of the {user_bytes} bytes of keys \
+         and values, and {:.3} % of the {table_bytes} bytes of SST files",
         tree.leaves,
         tree.bytes,
         share(user_bytes),
-        share(rows)
+        share(table_bytes)
     );
     // This flush version is too old to delete any row. Its only effect is that every non-empty slot must be
     // hashed again.
     store.set_flush_versions(&[Version { hlc: Hlc(1), node: 0 }]).expect("a flush version");
     let before = store.tree_stats();
-    timed("full rebuild, rows compacted", || store.refresh_tree(usize::MAX)).expect("hashing");
+    timed("full rebuild, after compaction", || store.refresh_tree(usize::MAX)).expect("hashing");
     let after = store.tree_stats();
     println!("  ({} keys in {} slots)", after.keys_hashed - before.keys_hashed, before.stale_slots);
     timed("digest of the ring, nothing dirty", || store.range_digests(&[PrefixRange::ALL])).expect("digests");
@@ -128,7 +132,7 @@ fn measure_tree(name: &str, key: fn(u64) -> Vec<u8>) {
     });
     put(&store, (0..1_000).map(|number| key(number * 997 % KEYS)), 2);
     let dirty = store.tree_stats();
-    timed(&format!("hash {} segments, dirty after 1,000 SETs", dirty.dirty_segments), || {
+    timed(&format!("hash the {} segments that 1,000 SETs changed", dirty.dirty_segments), || {
         store.refresh_tree(usize::MAX)
     })
     .expect("hashing");
@@ -157,7 +161,7 @@ fn commits_during_hashing(duration: Duration) {
     for round in 0..3 {
         for (name, pace) in [
             ("disabled", Some(0)),
-            ("all segments in 10 min", Some(SEGMENTS_PER_SECOND)),
+            ("once every 10 minutes", Some(SEGMENTS_PER_SECOND)),
             ("continuously", None),
         ] {
             let before = store.tree_stats();
@@ -174,6 +178,8 @@ fn commits_during_hashing(duration: Duration) {
     }
 }
 
+/// Commits rows for `duration`, and returns their number. Meanwhile, another thread hashes
+/// `segments_per_second` dirty segments per second, or as many as it can if that argument is `None`.
 fn commits(store: &Store, duration: Duration, hlc: u64, segments_per_second: Option<u64>) -> u64 {
     const STEPS_PER_SECOND: u64 = 10;
     let is_done = AtomicBool::new(false);

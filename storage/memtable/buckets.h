@@ -1,16 +1,17 @@
-// The data structure of the row memtable: an array of buckets, each a sorted list, indexed by ring position.
+// The data structure of the memtable that Gyre uses for rows. It is an array of buckets, indexed by ring
+// position. Each bucket is a sorted list.
 //
-// RocksDB's default memtable is a skip list. Inserting a random key compares about twenty entries, and half
-// of the comparisons miss the CPU cache, which made that insertion the most expensive part of a write. Row
-// keys begin with 32 uniformly distributed bits of ring position, which consist of the key's slot and a hash
-// (storage/src/encode.rs). In this memtable, the leading bits select a bucket, which typically holds one or
-// two entries. Lookups are as fast as in a hash table, but buckets are in key order, so flushes and scans
-// iterate from one bucket to the next.
+// RocksDB's default memtable is a skip list. Inserting a random key into it takes about twenty comparisons,
+// half of which miss the CPU cache. With that memtable, the insertion was the most expensive part of a write.
+// Row keys begin with 32 uniformly distributed bits of ring position, which consist of the key's slot and a
+// hash (storage/src/encode.rs). In this memtable, the leading bits select a bucket, which typically holds one
+// or two entries. Lookups are as fast as in a hash table, but unlike in a hash table, the buckets are in key
+// order. So flushes and scans simply iterate from one bucket to the next.
 //
-// If many keys share their leading bits (one hot slot, or the rows of one key), a list would grow long. A
-// list that is found to exceed `kListMax` entries is converted to a skip list (Pugh, "Skip Lists: A
-// Probabilistic Alternative to Balanced Trees", 1990), so an insert costs O(log n) at worst. The head links
-// of such a skip list, one for each level, are called its "tower".
+// If many keys share their leading bits (one hot slot, or the rows of one key), a bucket's list could grow
+// long. Therefore, a list that is found to exceed `kListMax` entries is converted to a skip list (Pugh, "Skip
+// Lists: A Probabilistic Alternative to Balanced Trees", 1990), so an insert costs O(log n) at worst. The
+// head links of such a skip list, one for each level, are called its "tower".
 //
 // RocksDB guarantees that there is only one writer at a time (`allow_concurrent_memtable_write=false`).
 // Concurrent writers would gain nothing, because an insert takes so little time. Readers need no locks,
@@ -34,15 +35,16 @@ namespace gyre {
 
 using rocksdb::Slice;
 
-// A list with more entries is converted to a skip list.
+// A list with more than this many entries is converted to a skip list.
 constexpr int kListMax = 16;
-// An insert normally detects a long list while walking it, but an insert at the front walks no entries. So
-// the list's length is also counted whenever the new entry has at least this many skip list levels, which is
-// true of one in `kBranching`^2 entries.
+// An insert normally detects a long list while walking it, but an insert at the front walks no entries. So an
+// insert also counts the list's entries whenever the new entry has at least this many skip list levels.
+// (Every entry gets a random number of levels, even in a plain list.) That is the case for one in
+// `kBranching`^2 entries.
 constexpr int kLengthCheckLevels = 3;
 // The number of levels of a skip list, which is enough for `kBranching`^12 entries.
 constexpr int kLevels = 12;
-// One in this many entries of a level is also linked on the next level.
+// On average, one out of this many entries on a level is also linked on the next higher level.
 constexpr uint32_t kBranching = 4;
 // Number of leading key bits available for selecting a bucket.
 constexpr int kPositionBits = 32;
@@ -50,11 +52,12 @@ constexpr int kPositionBits = 32;
 // RocksDB's terms, the row key is the "user key", and with the trailer it is an "internal key".
 constexpr size_t kTrailerBytes = 8;
 
+// In this file, a "node" is an entry of a list, and a "link" is a pointer to such an entry.
 struct Node;
 using Link = std::atomic<Node*>;
 
-// An entry of a list. In memory, its link on the lowest level (`next`) is followed by its key and value in
-// RocksDB's layout, and is preceded by its links on the higher levels.
+// An entry of a list. Its memory layout is: the links on the higher levels, the link on the lowest level
+// (`next`), and then the key and value in RocksDB's format.
 struct Node {
   Link next;
 
@@ -108,7 +111,7 @@ class Buckets {
         occupied_(new std::atomic<uint64_t>[words_]()) {}
 
   size_t count() const { return count_; }
-  // The memory that is not accounted for by the allocator.
+  // The bytes used by the bucket array and by `occupied_`. RocksDB's allocator counts the remaining memory.
   size_t MemoryUsage() const { return count_ * sizeof(Link) + words_ * sizeof(uint64_t); }
   Slice KeyOf(const Node* node) const { return compare_.decode_key(node->Key()); }
   bool IsAt(const Node* node, const Slice& key) const { return node != nullptr && compare_(node->Key(), key) == 0; }
@@ -156,8 +159,8 @@ class Buckets {
     }
   }
 
-  // The bucket of an internal key (user key and trailer). A user key shorter than `kPositionBits` is padded
-  // with zeros.
+  // The bucket of an internal key (user key and trailer). A user key shorter than `kPositionBits` bits is
+  // padded with zeros.
   size_t BucketOf(const Slice& internal_key) const {
     const size_t bytes = std::min(internal_key.size() - kTrailerBytes, size_t{kPositionBits / 8});
     uint64_t position = 0;
@@ -260,8 +263,8 @@ class Buckets {
       return node != nullptr;
     }
     // Keys are ordered bytewise, so they can be compared directly. RocksDB's comparator costs three function
-    // calls, and is used only if the user keys are equal, or if the varint that holds the key's length has
-    // more than one byte.
+    // calls. It is therefore used only if the user keys are equal, or if the varint that holds the length of
+    // the entry's key takes more than one byte.
     const auto bytes = static_cast<uint8_t>(*node->Key());
     const Slice other(key->data(), key->size() - kTrailerBytes);
     const int order = bytes < 0x80 ? Slice(node->Key() + 1, bytes - kTrailerBytes).compare(other) : 0;

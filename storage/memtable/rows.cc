@@ -1,8 +1,8 @@
-// Adapts the row memtable (buckets.h) to RocksDB's `MemTableRep` interface. README.md explains why Gyre has
-// its own memtable.
+// Adapts the data structure of Gyre's memtable for rows (buckets.h) to RocksDB's `MemTableRep` interface.
+// README.md explains why Gyre has its own memtable.
 //
-// Linking this file registers the memtable as "GyreRows", for option strings such as
-// "memtable_factory={id=GyreRows;buckets=8192}".
+// Linking this file registers the memtable under the name "GyreRows", so that it can be selected in a RocksDB
+// option string such as "memtable_factory={id=GyreRows;buckets=8192}".
 
 #include "rocksdb/version.h"
 
@@ -46,8 +46,8 @@ class RowsIterator final : public MemTableRep::Iterator {
   void Next() override { MoveToOrNext(node_->next.load(std::memory_order_acquire)); }
 
   void Prev() override {
-    const Slice now = rows_->KeyOf(node_);
-    MoveToOrPrevious(rows_->Before(bucket_, &now));
+    const Slice current_key = rows_->KeyOf(node_);
+    MoveToOrPrevious(rows_->Before(bucket_, &current_key));
   }
 
   void Seek(const Slice& internal_key, const char* memtable_key) override {
@@ -78,6 +78,8 @@ class RowsIterator final : public MemTableRep::Iterator {
   }
 
  private:
+  // The internal key to seek. RocksDB passes it either as `internal_key` or, with a length prefix, as
+  // `memtable_key`.
   Slice Target(const Slice& internal_key, const char* memtable_key) const {
     return memtable_key != nullptr ? rocksdb::GetLengthPrefixedSlice(memtable_key) : internal_key;
   }

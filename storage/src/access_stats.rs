@@ -1,4 +1,4 @@
-//! Access recency and frequency of keys, for LRU and LFU eviction.
+//! Statistics on how recently and how often each key has been read, for LRU and LFU eviction.
 //!
 //! Redis stores these statistics with each key. Gyre's keys are on disk, and a read must not cause a disk
 //! write. So Gyre keeps the statistics in memory, in a table that is organized like a set-associative CPU
@@ -18,7 +18,8 @@ use crate::version::UnixMillis;
 const WAYS: usize = 8;
 /// A key's read count halves after this long without a read.
 const HALF_LIFE_SECONDS: u32 = 600;
-/// Maximum number of pending access reports. Further ones are dropped until the queue is drained.
+/// Maximum number of pending access reports. Further reports are dropped until [`AccessStats::take_reports`]
+/// is called.
 const REPORTS_MAX: usize = 1 << 16;
 
 /// A report that a key was just read. It is sent to the key's other replicas, so that their statistics
@@ -45,7 +46,7 @@ pub struct AccessStats {
 #[repr(align(64))]
 struct Bucket([AtomicU64; WAYS]);
 
-/// The content of one way of a bucket. An empty way has `second` 0.
+/// The content of one way of a bucket. In an empty way, `second` is 0.
 #[derive(Clone, Copy, Debug, Default)]
 struct AccessEntry {
     /// The time of the key's last read, in seconds since the Unix epoch.
@@ -57,7 +58,7 @@ struct AccessEntry {
 
 impl AccessStats {
     /// Enables recording. Reads are recorded with the time `now` until the next call. The first call
-    /// allocates the table with a size of `bytes`. Each key takes eight bytes.
+    /// allocates the table, whose size in bytes is `bytes`. Each key takes eight bytes of it.
     pub fn enable(&self, now: UnixMillis, bytes: usize) {
         let buckets = (bytes / size_of::<Bucket>()).max(1);
         self.buckets.get_or_init(|| std::iter::repeat_with(Bucket::default).take(buckets).collect());
@@ -90,7 +91,8 @@ impl AccessStats {
         std::mem::take(&mut self.reports.lock())
     }
 
-    /// Records a read that another replica reported.
+    /// Records a read that another replica has reported. The key's read count becomes the greater of the
+    /// local count and the reported count.
     pub fn apply_report(&self, AccessReport { hash, reads }: AccessReport) {
         self.update(hash, |own| own.max(reads));
     }
@@ -164,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_table_evicts_the_least_recently_read_key() {
+    fn a_full_bucket_drops_the_entry_of_the_least_recently_read_key() {
         let stats = AccessStats::default();
         for (second, hash) in (1..).zip([1, 2, 3, 4, 5, 6, 7, 8, 1, 9]) {
             set_time(&stats, second);

@@ -1,5 +1,5 @@
-//! Write batches: the rows of one event-loop iteration, encoded once, in the format of RocksDB's write-ahead
-//! log.
+//! Write batches. A batch holds the rows of one event-loop iteration. They are encoded only once, directly in
+//! the format of RocksDB's write-ahead log:
 //!
 //! ```text
 //! sequence u64 (zero; RocksDB fills it in) | count u32 LE
@@ -11,7 +11,8 @@
 //! Each `length` and `family` is a varint. This is the representation of `rocksdb::WriteBatch`
 //! (db/write_batch.cc), so RocksDB accepts it without conversion.
 //!
-//! A row that was added with [`Batch::push`] and is not committed yet is called *staged*.
+//! A row that was added with [`Batch::push`] and is not committed yet is called *staged*. The *engine* is the
+//! storage engine to which the batch is written, normally RocksDB.
 
 mod operations;
 
@@ -31,7 +32,7 @@ use crate::version::{Hlc, Version};
 
 pub(crate) use operations::operations;
 
-/// Maximum capacity that each buffer retains when the batch is cleared.
+/// Maximum capacity, in bytes, that each buffer retains when the batch is cleared.
 const RETAINED_BYTES_MAX: usize = 1 << 20;
 const HEADER_BYTES: usize = 12;
 const TAG_PUT: u8 = 1;
@@ -39,8 +40,8 @@ const TAG_PUT_FAMILY: u8 = 5;
 const TAG_DELETE: u8 = 0;
 const TAG_DELETE_FAMILY: u8 = 4;
 
-/// The offsets of a staged row within the batch's buffers, and the state that the row cache needs to commit
-/// it.
+/// The offsets of a staged row within the batch's buffers, and the state that the row cache needs when the
+/// row is committed.
 #[derive(Clone, Copy, Debug)]
 struct RowOffsets {
     hash: u64,
@@ -49,7 +50,7 @@ struct RowOffsets {
     ticket: WriteTicket,
     /// Whether the offsets refer to `patches` instead of `data`.
     is_patch: bool,
-    /// Offset in `data` of the row's first engine operation.
+    /// The offset in `data` of the first put that the row has added. (A patch adds one put per element.)
     at: usize,
     key_at: usize,
     key_end: usize,
@@ -57,9 +58,11 @@ struct RowOffsets {
     end: usize,
 }
 
-/// A hint in the batch, summarized for the in-memory hint accounting.
+/// A summary of a hint in the batch. The store uses it to update the statistics on hints that it keeps in
+/// memory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StagedHint {
+    /// The ID of the node that missed the write.
     pub(crate) target: u64,
     /// Hash of the hinted key.
     pub(crate) hash: u64,
@@ -103,8 +106,10 @@ pub struct Batch {
     count: u32,
     /// The highest timestamp of any staged row.
     newest: Hlc,
+    /// See [`Batch::with_actor`].
     actor: Option<u64>,
-    /// Buffer for building cache entries, so that a commit allocates only the entries themselves.
+    /// A reusable buffer for building row cache entries, so that a commit allocates memory only for the
+    /// finished entries.
     scratch: Vec<u8>,
 }
 
@@ -135,20 +140,21 @@ impl Batch {
 
     /// Adds `row`. Also adds an expiry index entry if the row holds a value or sibling that the expiry
     /// sweeper will have to remove. If both `row` and the previous row of the batch are register rows of the
-    /// same key, and the previous one is older, it may be removed from the batch.
+    /// same key, and the previous row is older, then the previous row may be removed from the batch.
     pub fn push(&mut self, row: &Row<'_>) {
         self.stage(row);
         self.push_string(row, |string| Arc::new(string.to_vec()));
     }
 
     /// Like [`Batch::push`], but avoids copying a long value. `string` must hold the same bytes as the row's
-    /// value, and the batch keeps that reference instead of a copy.
+    /// value, and the batch keeps `string` instead of making a copy.
     pub fn push_shared(&mut self, row: &Row<'_>, string: SharedString) {
         self.stage(row);
         self.push_string(row, |_| string);
     }
 
-    /// Queues the value of `row` to be stored in parts if it is too long to store inline.
+    /// If the value of `row` is too long to store in the row itself, adds it to `long_strings`, so that it is
+    /// stored in parts.
     fn push_string(&mut self, row: &Row<'_>, share: impl FnOnce(&[u8]) -> SharedString) {
         if let Body::Value(string) = row.body
             && is_in_parts(row, string)
@@ -166,8 +172,8 @@ impl Batch {
         else {
             return;
         };
-        // Keep a row that other entries depend on: an expiry index entry, a hint, or the parts of a long
-        // string.
+        // Keep the older row if other entries may depend on it, such as an expiry index entry, a hint, or the
+        // parts of a long string.
         let is_standalone = !last.is_patch && last.end == self.data.len() && self.long_strings.is_empty();
         let is_older = |key: RowKey<'_>| {
             (key.db, key.key, key.cell) == (row.key.db, row.key.key, row.cell) && key.version < row.version
@@ -216,14 +222,15 @@ impl Batch {
         put_entry(&mut self.data, row)
     }
 
-    /// The buffer that holds the staged patches if `is_patch`, and the other staged rows otherwise.
+    /// Returns the buffer of the staged patches if `is_patch` is true, and otherwise the buffer of all other
+    /// staged rows.
     fn buffer_for(&self, is_patch: bool) -> &[u8] {
         if is_patch { &self.patches } else { &self.data }
     }
 
-    /// Overwrites a row with `swept`, which has the same version but no longer holds the expired values. Adds
-    /// an expiry index entry if a later sweep is needed. [`Batch::staged`] does not return the row, because
-    /// the expiry sweeper updates the cache itself.
+    /// For the expiry sweeper: overwrites a stored row with `swept`, which has the same version but no longer
+    /// holds the expired values. Adds an expiry index entry if a later sweep is needed. [`Batch::staged`]
+    /// does not return the row, because the expiry sweeper updates the cache itself.
     pub(crate) fn put_swept(&mut self, swept: &Row<'_>) {
         self.data.push(TAG_PUT);
         put_varint(&mut self.data, row_key_bytes(swept));
@@ -241,8 +248,8 @@ impl Batch {
         put_varint(&mut self.data, 0);
     }
 
-    /// Adds a hint that node `target` missed a write of `key` with timestamp `missed`. Replaces an earlier
-    /// hint for that key.
+    /// Adds a hint that node `target` missed a write of `key` with timestamp `missed`. It replaces any
+    /// earlier hint for the same node and key. `sequence` is a number that distinguishes it from such hints.
     pub(crate) fn put_hint(&mut self, target: u64, key: KeyRef<'_>, missed: Hlc, sequence: u64) {
         self.begin_put(Family::Hints, hints::key_bytes(key));
         hints::put_key(&mut self.data, target, key);
@@ -276,9 +283,9 @@ impl Batch {
         self.data.len() + self.long_strings.iter().map(|long| long.bytes().len()).sum::<usize>()
     }
 
-    /// One encoded batch per part of a long string. The parts are written before this batch, so that a reader
-    /// that sees a row also sees all its parts. They are written one at a time, so that no single write
-    /// blocks other writers for long.
+    /// Returns one encoded batch for each part of each long string. The parts are written before this batch,
+    /// so that a reader that sees a string's row also sees all parts of the string. They are written one at a
+    /// time, so that no single write blocks other writers for long.
     pub(crate) fn parts(&self) -> impl Iterator<Item = Vec<u8>> {
         self.long_strings.iter().flat_map(LongString::parts)
     }
@@ -289,7 +296,7 @@ impl Batch {
         self.count == 0
     }
 
-    /// Empties the batch, retaining a bounded amount of capacity.
+    /// Empties the batch, but keeps up to `RETAINED_BYTES_MAX` bytes of each buffer allocated for reuse.
     pub fn clear(&mut self) {
         self.data.truncate(HEADER_BYTES);
         self.data.shrink_to(RETAINED_BYTES_MAX);
@@ -311,7 +318,8 @@ impl Batch {
         self.newest = Hlc::ZERO;
     }
 
-    /// Sets entry `key` of the [transaction log](crate::Store::transaction_log) to `value`, or deletes it.
+    /// Sets the entry `key` of the [transaction log](crate::Store::transaction_log) to `value`. Deletes the
+    /// entry if `value` is `None`.
     pub fn put_transaction_entry(&mut self, key: &[u8], value: Option<&[u8]>) {
         match value {
             Some(value) => self.put(Family::Transactions, key, value),
@@ -331,12 +339,12 @@ impl Batch {
         self.actor
     }
 
-    /// Adds a metadata record to the meta column family.
+    /// Adds a put of the metadata record `name` in the `meta` column family.
     pub(crate) fn put_meta(&mut self, name: &str, bytes: &[u8]) {
         self.put(Family::Meta, name.as_bytes(), bytes);
     }
 
-    /// Adds the deletion of an entry.
+    /// Adds an operation that deletes `key` from the column family `family`.
     pub(crate) fn delete(&mut self, family: Family, key: &[u8]) {
         if family == Family::Rows {
             self.deleted.extend(prefix_of(key));
@@ -350,7 +358,7 @@ impl Batch {
         self.count += 1;
     }
 
-    /// Adds a put of an entry.
+    /// Adds an operation that sets `key` to `value` in the column family `family`.
     pub(crate) fn put(&mut self, family: Family, key: &[u8], value: &[u8]) {
         self.begin_put(family, key.len());
         self.data.extend_from_slice(key);
@@ -358,7 +366,7 @@ impl Batch {
         self.data.extend_from_slice(value);
     }
 
-    /// The position prefix of each row that is put or deleted.
+    /// The position prefix (the top 32 bits of the key's ring position) of each row that is put or deleted.
     pub(crate) fn prefixes(&self) -> impl Iterator<Item = u32> + '_ {
         let put = self
             .staged

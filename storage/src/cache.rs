@@ -1,5 +1,5 @@
-//! The row cache: a write-through cache of each key's newest record. It is never stale, and a write needs no
-//! read.
+//! The row cache: a write-through cache of each key's newest record. It is never stale, and a write never has
+//! to read from disk to update it.
 //!
 //! Keys hash to *stripes* (one lock and one table each) and to *groups* within a stripe. A group counts the
 //! rows whose commit has begun (`started`) and those whose commit has finished (`finished`). A row that has
@@ -8,34 +8,34 @@
 //!
 //! - **Write.** A commit registers its rows ([`RowCache::begin`]), writes them to the engine, and then
 //!   finishes each row ([`RowCache::finish`]). Finishing raises the mark and, under the stripe lock, merges
-//!   the row into the key's entry, if there is one. If there is none, a register row creates one, but only if
-//!   the row is above the mark and no other row of the group is in flight. The row is then provably the key's
-//!   newest, and it supersedes all counter and sibling cells.
-//! - **Miss.** A reader takes a [`MissTicket`], reads the engine, and fills the cache only if no row of the
+//!   the row into the key's entry, if there is one. If there is none, a register row creates an entry, but
+//!   only if its version is above the previous mark and no other row of the group is in flight. The row is
+//!   then provably the key's newest, and it supersedes all counter and sibling cells.
+//! - **Miss.** A reader takes a [`MissTicket`], reads the engine, and caches the record only if no row of the
 //!   group was in flight when it took the ticket and none has begun since. The record that it has read is
 //!   then still the engine's current record.
 //! - **Delete.** [`crate::Store::delete_fallback_rows`] deletes rows from the engine. The group counts the
 //!   deletion as one row in flight. The deletion begins only while no row of the group is in flight
 //!   ([`RowCache::begin_exclusive`]), so every row that it deletes has finished. It ends by removing the
 //!   entry ([`RowCache::remove`]). A reader that may have read the deleted rows took its ticket before the
-//!   deletion ended, so it is not allowed to fill the cache. A row that finishes during the deletion is
-//!   merged into the old entry and removed with it. If a peer sends a deleted row again, the row is not above
-//!   the mark, so it creates no entry.
+//!   deletion ended, so its result is not cached. A row that finishes during the deletion is merged into the
+//!   old entry and removed with it. If a peer sends a deleted row again, the row is not above the mark, so it
+//!   creates no entry.
 //! - **Expiry sweep.** [`crate::Store::sweep`] replaces an expired row with a tombstone of the same version.
-//!   It follows the same steps as a deletion, but puts the tombstone into the entry instead of removing the
-//!   entry. If a peer sends the expired row again, the entry may hold the tombstone while the engine holds
-//!   the expired row, or the reverse, until the next sweep. Readers cannot observe any of this, because the
-//!   key is expired in either form.
+//!   A sweep follows the same steps as a deletion, but puts the tombstone into the entry instead of removing
+//!   the entry. If a peer sends the expired row again, the entry may hold the tombstone while the engine
+//!   holds the expired row, or the reverse, until the next sweep. Readers cannot observe any of this, because
+//!   the key is expired in either form.
 //! - **Absent keys.** A Bloom filter ([`key_filter`]) tracks which keys the engine may have. A row's key is
 //!   added when its commit begins, before the row is written. So a key that is not in the filter has no
-//!   visible row, and a lookup returns [`Lookup::Absent`] at once. The filter also identifies the first row
-//!   of a new key, which is that key's whole record, whichever cell it belongs to. Such a row creates an
-//!   entry if no other row of the group was in flight when it began and none has begun since.
+//!   visible row, and a lookup returns [`Lookup::Absent`] at once. The filter also shows when a row is the
+//!   first row of a new key. Whichever cell that row belongs to, it is the key's whole record. Such a row
+//!   creates an entry if no other row of the group was in flight when it began and none has begun since.
 //!
 //! So an entry always contains every finished row of its key, and a new entry never lacks an in-flight row
 //! that a reader may already have seen in the engine. Reads are therefore monotonic.
 //!
-//! Eviction uses the CLOCK algorithm per stripe, with a budget in bytes.
+//! Each stripe has a budget in bytes, and evicts entries with the CLOCK algorithm to stay within it.
 //!
 //! For each write, the cache also reports the change in the key's *effective expiry*: the time from which the
 //! key no longer exists for reads. The store uses this to maintain its [key counts](crate::key_counts).
@@ -65,7 +65,7 @@ use crate::row::{Cell, Row};
 use crate::version::Version;
 use crate::visibility::Visibility;
 
-/// Fixed cost of an entry: its table bucket at the typical load factor, and the allocation header.
+/// Memory overhead of an entry: its hash table bucket (at the typical load factor), and an allocation header.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 /// An entry may use at most the stripe's budget divided by this number.
 const ENTRY_BUDGET_DIVISOR: usize = 8;
@@ -94,12 +94,12 @@ pub(crate) struct RowCache {
     is_loading: AtomicBool,
 }
 
-/// The cache state at the time a row's commit began.
+/// The state of the cache at the time when a row's commit began.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct WriteTicket {
     /// Whether the Bloom filter has shown that the key had no earlier row.
     is_first: bool,
-    /// The group's `started` counter, if no other row of the group was in flight.
+    /// The group's `started` counter, or `None` if another row of the group was in flight.
     sole_writer_at: Option<u64>,
 }
 
@@ -117,7 +117,7 @@ pub(crate) enum Lookup {
 /// The state of a key's group before the engine was read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MissTicket {
-    /// The group's `started` counter, if no row was in flight.
+    /// The group's `started` counter, or `None` if a row of the group was in flight.
     idle_at: Option<u64>,
 }
 
@@ -188,7 +188,7 @@ impl RowCache {
     }
 
     /// Prefetches the entries of up to [`PREFETCH_KEYS_MAX`] key hashes into the CPU cache. An ordinary
-    /// lookup waits for three CPU cache misses in a row. Here, the misses of different keys overlap. All
+    /// lookup waits for three consecutive CPU cache misses. Here, the misses of different keys overlap. All
     /// locks are taken before the first lookup, because a CPU does not read ahead across a lock acquisition.
     /// Contended stripes are skipped, so the call never blocks.
     pub(crate) fn prefetch(&self, hashes: impl Iterator<Item = u64> + Clone) {
@@ -213,8 +213,8 @@ impl RowCache {
         std::hint::black_box(checksum);
     }
 
-    /// Caches `record`, which was read from the engine after `ticket` was taken, unless it may be stale or is
-    /// too large. Returns the record that the reader must use.
+    /// Caches `record`, which was read from the engine after `ticket` was taken, unless the record may be
+    /// stale or is too large. Returns the record that the reader must use.
     ///
     /// If another reader has filled the entry in the meantime, the entry's record is returned. The reason is
     /// that `record` may include an in-flight row that the entry lacks. If this reader returned that row, the
@@ -307,8 +307,8 @@ impl RowCache {
         group.raise_mark(row.version);
         group.finished.fetch_add(1, Ordering::SeqCst);
         self.with_element_accounting(&mut stripe, |stripe| stripe.remove(hash, row.key));
-        // The previous expiry is reported as unknown, so the keys of the slot will have to be recounted. That
-        // is cheap, because a store with values this long has few keys.
+        // The previous expiry is reported as unknown, so the keys of the slot will have to be recounted.
+        // Recounting is cheap, because a store that is filled with such long values has few keys.
         Some(ExpiryTransition {
             before: ticket.is_first.then_some(EffectiveExpiry::ABSENT),
             after: EffectiveExpiry::from_row(row, flush_version),
@@ -329,7 +329,7 @@ impl RowCache {
         self.groups[location.group].finished.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Adds `hash` to the Bloom filter. It is the hash of a key that exists in the engine.
+    /// Adds `hash`, the hash of a key that exists in the engine, to the Bloom filter.
     pub(crate) fn add_to_filter(&self, hash: u64) {
         self.key_filter.insert(hash);
     }
@@ -355,8 +355,8 @@ impl RowCache {
         GroupLocation::of(hash).group
     }
 
-    /// Like [`RowCache::begin`], for deleting rows. Returns `false`, and begins nothing, if a row of the
-    /// group is in flight.
+    /// Like [`RowCache::begin`], for a deletion or a sweep. Returns `false`, and begins nothing, if a row of
+    /// the group is in flight.
     pub(crate) fn begin_exclusive(&self, hash: u64) -> bool {
         let location = GroupLocation::of(hash);
         let _stripe = self.stripes[location.stripe].lock();
@@ -365,9 +365,9 @@ impl RowCache {
         started.compare_exchange(finished, finished + 1, Ordering::SeqCst, Ordering::SeqCst).is_ok()
     }
 
-    /// Ends a sweep that was registered as a row in flight: applies the tombstone `swept` to the entry unless
-    /// the entry has a newer register row. Returns whether the swept row was the newest, as far as the cache
-    /// knows.
+    /// Ends a sweep that was registered as a row in flight. Applies the tombstone `swept` to the key's entry,
+    /// unless the entry has a newer register row. Returns `false` if the entry shows that the swept row is
+    /// not the key's current register row, and `true` otherwise, including when the key has no entry.
     pub(crate) fn sweep(&self, hash: u64, swept: &Row<'_>) -> bool {
         let location = GroupLocation::of(hash);
         let mut stripe = self.stripes[location.stripe].lock();
@@ -385,15 +385,15 @@ impl RowCache {
         self.with_element_accounting(&mut stripe, |stripe| stripe.remove(hash, key));
     }
 
-    /// The size of the largest collection worth loading, in bytes. It is less than the budget for elements,
-    /// so that the collection can grow after it is loaded.
+    /// The size in bytes up to which a collection is worth loading into the cache for later reads. It is less
+    /// than the budget for elements, so that the collection can grow after it is loaded.
     pub(crate) fn loaded_bytes_max(&self) -> usize {
         self.elements_bytes_max / 4 * 3
     }
 
     /// Runs `work` on a stripe and updates the cache's total size of elements. If the total exceeds its
-    /// budget and this stripe holds more than its share, evicts the stripe's collections that were not used
-    /// recently.
+    /// budget and this stripe holds more than an equal share of that budget, evicts the stripe's collections
+    /// that were not used recently.
     fn with_element_accounting<R>(&self, stripe: &mut Stripe, work: impl FnOnce(&mut Stripe) -> R) -> R {
         let before = stripe.elements_bytes;
         let result = work(stripe);
@@ -429,8 +429,9 @@ impl RowCache {
 }
 
 impl Stripe {
-    /// Merges `row` into the key's entry. Creates a missing entry if `is_complete_record`, meaning that the
-    /// row is the key's whole record. Returns the change in effective expiry if an entry existed.
+    /// Merges `row` into the key's entry. If there is no entry, creates one only if `is_complete_record` is
+    /// true, meaning that the row is the key's whole record. Returns the change in effective expiry if an
+    /// entry existed.
     fn merge(
         &mut self,
         hash: u64,
@@ -456,10 +457,10 @@ impl Stripe {
             let transition = elements::merge(entry, row, visibility);
             let after = entry.elements_bytes();
             self.elements_bytes = self.elements_bytes - before + after;
-            // If the collection has just outgrown the cache's whole budget for elements, evict it even if it
-            // is hot, provided that it is a hash, set or sorted set. The elements of those types can be read
-            // from the engine individually, by name. A command that needs all elements loads the collection
-            // again despite the budget, and the collection then stays cached while it is in use.
+            // Evict a hash, set or sorted set that has just outgrown the cache's whole budget for elements,
+            // even if it is used frequently. The elements of those types can be read from the engine
+            // individually, by name. A command that needs all elements loads the collection again despite the
+            // budget, and the collection then stays cached while it is in use.
             let kind = || entry.collection.as_ref().and_then(|collection| collection.elements().kind());
             if (before..after).contains(&(self.bytes_max * STRIPES * ELEMENTS_BUDGET_FACTOR))
                 && matches!(kind(), Some(ElementKind::Hash | ElementKind::Set | ElementKind::SortedSet))
@@ -483,7 +484,7 @@ impl Stripe {
             _ => entry.bytes = Arc::from(scratch.as_slice()),
         }
         if let Some(collection) = &entry.collection {
-            // The register supersedes all elements that are not newer.
+            // The register row supersedes all elements that are not newer than it.
             let remaining = collection.elements().newer_than(entry.record_base());
             entry.collection = (!remaining.is_empty()).then(|| Arc::new(Collection::from(remaining)));
             self.elements_bytes = self.elements_bytes - before + entry.elements_bytes();
@@ -558,8 +559,8 @@ impl Stripe {
         true
     }
 
-    /// CLOCK eviction: removes entries that were not looked up since the hand last passed, until the rest
-    /// fits.
+    /// CLOCK eviction: removes entries that were not looked up since the hand last passed, until the stripe
+    /// is within its budget.
     fn evict(&mut self) {
         while self.bytes > self.bytes_max {
             self.hand = if self.hand + 1 < self.table.num_buckets() { self.hand + 1 } else { 0 };

@@ -8,10 +8,10 @@ use parking_lot::Mutex;
 
 use crate::version::Version;
 
-/// Maximum number of retained changes: four times the number of rows that a busy node commits between two
-/// polls.
+/// Maximum number of changes that the log keeps. It is four times the number of rows that a busy node commits
+/// between two polls.
 const CHANGES_MAX: usize = 1 << 14;
-/// Maximum total size of the retained keys.
+/// Maximum total size of the keys in the log, in bytes.
 const KEY_BYTES_MAX: usize = 2 << 20;
 
 /// A key that was written or has expired.
@@ -19,16 +19,18 @@ const KEY_BYTES_MAX: usize = 2 << 20;
 pub struct KeyChange {
     pub db: u8,
     pub key: Vec<u8>,
-    /// The row's version; [`Version::ZERO`] for an expiry.
+    /// The version of the written row, or [`Version::ZERO`] if the key has expired.
     pub version: Version,
 }
 
-/// The changes since a position in the log.
+/// The result of a poll: the changes since a *position* in the log. A position is the sequence number of a
+/// change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyChanges {
     /// The position for the next poll.
     pub next: u64,
-    /// `None` if changes were lost, so that any key may have changed.
+    /// `None` if the log no longer has all of the requested changes. The caller must then assume that any key
+    /// may have changed.
     pub changes: Option<Vec<KeyChange>>,
 }
 
@@ -36,6 +38,7 @@ pub struct KeyChanges {
 /// [`CHANGES_MAX`] changes are added without another poll.
 #[derive(Debug, Default)]
 pub(crate) struct ChangeLog {
+    /// Whether the log is being polled. Changes are recorded only while this is true.
     is_polled: AtomicBool,
     log: Mutex<Log>,
 }
@@ -52,7 +55,7 @@ struct Log {
 
 impl ChangeLog {
     /// Appends `changes`, which must already be visible to reads. The caller must have executed a full memory
-    /// fence after they became visible. [`ChangeLog::since`] also executes a fence, after it sets
+    /// fence after the changes became visible. [`ChangeLog::since`] also executes a fence, after it sets
     /// `is_polled`. So a concurrent first poll cannot miss a change: either this call sees `is_polled` and
     /// records the change, or every read after the poll sees the changed rows.
     pub(crate) fn add(&self, changes: impl Iterator<Item = KeyChange>) {
@@ -103,7 +106,8 @@ impl Log {
     fn invalidate(&mut self) {
         self.changes.clear();
         self.key_bytes = 0;
-        // Skip a number, so that no position returned earlier equals the new start of the log.
+        // Skip a sequence number, so that every position returned earlier lies before the new start of the
+        // log. A poll from such a position then reports that changes were lost.
         self.next += 1;
     }
 }
@@ -142,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn long_keys_take_bounded_memory() {
+    fn the_oldest_changes_are_dropped_when_the_keys_exceed_the_size_limit() {
         let log = ChangeLog::default();
         let KeyChanges { next, .. } = log.since(0);
         log.add(changes(0..3).map(|change| KeyChange { key: vec![0; KEY_BYTES_MAX / 2], ..change }));

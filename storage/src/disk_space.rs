@@ -1,29 +1,31 @@
 //! Free space monitoring: decides whether the store still accepts rows.
 //!
-//! A completely full disk stops more than writes: RocksDB cannot flush, compact or even open. So rows are
-//! rejected earlier, while the free space is below a *reserve*. Deletions and metadata records need almost no
-//! space, and may use the reserve. Memtable contents count as used space, because they have yet to be
-//! flushed.
+//! On a completely full disk, not only do writes fail: RocksDB also cannot flush, compact or even open its
+//! database. So the store rejects rows before that point, whenever the free space is below a *reserve*. The
+//! disk then counts as *full*. Deletions and metadata records need almost no space, and may use the reserve.
+//! Memtable contents count as used space, because they have yet to be flushed.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-/// The default reserve is the size of the disk divided by this number, but at most `RESERVE_BYTES_MAX`. That
-/// is enough for a memtable flush and a compaction.
+/// The default reserve is the size of the disk divided by this number, but at most `RESERVE_BYTES_MAX`. Such
+/// a reserve is enough for a memtable flush and a compaction.
 const RESERVE_DIVISOR: u64 = 10;
 const RESERVE_BYTES_MAX: u64 = 2 << 30;
-/// A full disk accepts rows again only once the free space exceeds the reserve by
-/// `reserve / HYSTERESIS_DIVISOR`, so that the state does not flip with each memtable flush.
+/// After the disk has become full, the store accepts rows again only once the free space exceeds the reserve
+/// by `reserve / HYSTERESIS_DIVISOR`, so that the state does not flip with each memtable flush.
 const HYSTERESIS_DIVISOR: u64 = 4;
-/// An engine that ran out of space is reopened once more than `reserve / REOPEN_DIVISOR` bytes are free.
-/// Reopening needs space, because it flushes the write-ahead log to SST files.
+/// If the storage engine has failed because it ran out of space, it is reopened once more than
+/// `reserve / REOPEN_DIVISOR` bytes are free. Reopening needs space, because it flushes the write-ahead log
+/// to SST files.
 const REOPEN_DIVISOR: u64 = 8;
 /// The operator is warned while the free space is below this multiple of the reserve.
 const LOW_SPACE_FACTOR: u64 = 2;
 /// The *headroom* is the free space in excess of the reserve. The free space is checked again after
-/// `headroom / CHECK_DIVISOR` bytes of writes. Waiting for the whole headroom would be too late, because a
-/// row is written to both the write-ahead log and an SST file, and a compaction may be using space too.
+/// `headroom / CHECK_DIVISOR` bytes of writes. A check after a full `headroom` bytes of writes would come too
+/// late, because a row is written to both the write-ahead log and an SST file, and a compaction may be using
+/// space too.
 const CHECK_DIVISOR: u64 = 4;
 /// Minimum number of bytes written between two checks.
 const CHECK_BYTES_MIN: u64 = 64 << 10;
@@ -38,7 +40,7 @@ pub(crate) struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// The value for an engine whose space has no known limit.
+    /// The value to report if the available space has no known limit.
     pub(crate) const UNLIMITED: DiskSpace = DiskSpace { size: 0, free: u64::MAX };
 }
 
@@ -56,12 +58,13 @@ pub struct DiskStats {
 }
 
 impl DiskStats {
-    /// Whether the disk is full or nearly so: less than twice the reserve is free.
+    /// Whether the disk is full or nearly full, which means that the free space is less than twice the
+    /// reserve.
     pub fn is_low(&self) -> bool {
         self.size > 0 && (self.is_full || self.free < self.reserve.saturating_mul(LOW_SPACE_FACTOR))
     }
 
-    /// Whether there is enough free space to reopen an engine that ran out of it.
+    /// Whether there is enough free space to reopen the engine after it has failed for lack of space.
     pub(crate) fn has_space_to_reopen(&self) -> bool {
         self.free > self.reserve / REOPEN_DIVISOR
     }
@@ -113,7 +116,7 @@ impl SpaceMonitor {
         *latest
     }
 
-    /// Records that the engine ran out of space, or has written successfully again.
+    /// Records that the engine has run out of space (`true`), or that a write has succeeded again (`false`).
     pub(crate) fn set_out_of_space(&self, is_out_of_space: bool) {
         let latest = self.latest.lock();
         self.is_out_of_space.store(is_out_of_space, Ordering::Release);
@@ -144,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn the_disk_is_full_below_the_reserve_and_recovers_with_hysteresis() {
+    fn the_disk_counts_as_full_once_free_space_is_below_the_reserve_and_until_it_is_well_above_it() {
         let monitor = SpaceMonitor::default();
         let is_full = |free| monitor.update(space(free), Some(40 * MIB)).is_full;
         assert_eq!(
@@ -185,6 +188,6 @@ mod tests {
                 checks += 1;
             }
         }
-        assert!(free > 9 * MIB && checks < 100, "{free} {checks}");
+        assert!(free > 9 * MIB && checks < 100, "{free} bytes are free after {checks} checks");
     }
 }

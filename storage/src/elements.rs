@@ -2,10 +2,12 @@
 //!
 //! Each element has an [element ID](ElementId) within its key, and the newest row for an ID wins. So writes
 //! to different elements on both sides of a partition all survive. The key's register supersedes every
-//! element row that is not newer, so `DEL` and `SET` write one row regardless of the number of elements.
+//! element row that is not newer than the register, so `DEL` and `SET` write one row regardless of the number
+//! of elements.
 //!
-//! A deleted element leaves a tombstone, which only suppresses older rows. Reads and counts ignore
-//! tombstones. So does the digest, unless no element is live (see [`Elements::digest`]).
+//! A deleted element leaves a tombstone, whose only purpose is to supersede older rows of that element. An
+//! element that is not deleted is *live*. Reads and counts ignore tombstones. The digest ignores them too,
+//! unless no element is live (see [`Elements::digest`]).
 
 mod bucket_digests;
 mod chunks;
@@ -48,18 +50,19 @@ struct StoredExpiry {
 /// All elements of a key. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Elements {
-    /// Live elements, by ID.
+    /// The live elements, sorted by ID.
     live: Sequence<Element>,
-    /// Tombstones, by ID.
+    /// The tombstones, sorted by ID.
     tombstones: Sequence<(ElementId, Version)>,
     /// The members of a sorted set, ordered by score. This *score index* is built when the set grows large,
     /// or on first use.
     by_score: OnceLock<Sequence<ScoredMember>>,
-    /// Whether a bulk load is in progress. If so, the score index is not built until the load ends.
+    /// Whether a *bulk load* is in progress, in which many elements are added one after another. If so, the
+    /// score index is not built until the load ends.
     is_bulk_loading: bool,
     /// Number of live elements, by kind.
     counts: [usize; ElementKind::COUNT],
-    /// Trim watermarks, by ID.
+    /// The trim watermarks, sorted by ID.
     watermarks: Sequence<TrimWatermark>,
     /// The version and content of the *expiry row*, which sets or removes the key's expiry. It overrides the
     /// expiry in the register row.
@@ -70,15 +73,17 @@ pub struct Elements {
     newest: Version,
     /// Lower bound on the row versions.
     oldest: Version,
-    /// Rows at or below this version are superseded.
+    /// Rows at or below this version are ignored, because the key's register or a flush version supersedes
+    /// them.
     base: Version,
     bytes: usize,
-    /// If this is a [projection](Elements::projection), which holds only some of the key's elements: one bit
-    /// for each kind of which it omits live elements.
+    /// A bit mask that is 0 unless this value is a [projection](Elements::projection), which holds only some
+    /// of the key's elements. The bit of an [`ElementKind`] is set if the projection omits live elements of
+    /// that kind.
     omitted_kinds: u8,
 }
 
-/// Two values are equal if they have the same rows and omit the same kinds of elements.
+/// Two `Elements` values are equal if they have the same rows and omit the same kinds of elements.
 impl PartialEq for Elements {
     fn eq(&self, other: &Elements) -> bool {
         let summaries_match = (self.hash_sum, self.newest, self.omitted_kinds)
@@ -96,8 +101,8 @@ const SCORE_INDEX_MEMBERS_MIN: usize = 1_024;
 pub(crate) const ELEMENT_OVERHEAD_BYTES: usize = size_of::<Element>() + 24;
 
 impl Elements {
-    /// Merges the row with `version` at `id`, and returns whether anything changed. `content` is the
-    /// name's length (varint), the name and the value, or `None` for a tombstone.
+    /// Merges a row of the element `id`, and returns whether anything changed. `content` consists of the
+    /// length of the element's name (a varint), the name and the value. It is `None` for a tombstone.
     pub fn put(&mut self, id: ElementId, version: Version, content: Option<&[u8]>) -> bool {
         if version <= self.base {
             return false;
@@ -112,7 +117,8 @@ impl Elements {
         self.replace_if(id, version, new, |existing| existing < version)
     }
 
-    /// Merges `row`, which is an element row or an element patch.
+    /// Merges `row`, which holds either a single element or a [`Patch`] (a list of changes to several
+    /// elements).
     pub(crate) fn put_row(&mut self, row: &Row<'_>) {
         match (row.cell, row.body.bytes()) {
             (Cell::Element { id }, content) => drop(self.put(id, row.version, content)),
@@ -252,7 +258,8 @@ impl Elements {
         content.into_iter().for_each(|content| self.add_to_totals(id, version, content));
     }
 
-    /// Like [`Elements::newer_than`], but borrows in the common case that no row is at or below `base`.
+    /// Like [`Elements::newer_than`], but returns a reference to `self` instead of a copy in the common case
+    /// that no row is at or below `base`.
     pub(crate) fn borrow_newer_than(&self, base: Version) -> Cow<'_, Elements> {
         if base <= self.base || self.oldest > base {
             Cow::Borrowed(self)
@@ -292,8 +299,9 @@ impl Elements {
         }
     }
 
-    /// Returns a *projection*: a partial copy that has only the rows at `ids` and the collection-wide rows.
-    /// It also records the kinds of the live elements that it omits.
+    /// Returns a *projection*: a partial copy that has only the rows at `ids` and the collection-wide rows
+    /// (the expiry, the trim watermarks and the [`ElementId::REWRITTEN`] marker). The projection also records
+    /// the kinds of the live elements that it omits.
     #[must_use]
     pub fn projection(&self, ids: impl Iterator<Item = ElementId>) -> Elements {
         let (mut projection, mut counts) = (Elements { base: self.base, ..Elements::default() }, self.counts);
@@ -321,12 +329,12 @@ impl Elements {
         projection
     }
 
-    /// Records that the kinds in the bit mask `kinds` have omitted elements.
+    /// Records that this projection omits elements of each kind in the bit mask `kinds`.
     pub(crate) fn add_omitted_kinds(&mut self, kinds: u8) {
         self.omitted_kinds |= kinds;
     }
 
-    /// Bit mask of the kinds that have omitted elements.
+    /// A bit mask with one bit set for each kind whose elements this projection omits, wholly or partly.
     pub fn omitted_kinds(&self) -> u8 {
         self.omitted_kinds
     }
@@ -336,7 +344,7 @@ impl Elements {
         self.omitted_kinds & kind.bit() != 0
     }
 
-    /// Whether any element of `kind` is live, including omitted ones.
+    /// Whether the key has any live element of `kind`, even one that this projection omits.
     pub fn has_any(&self, kind: ElementKind) -> bool {
         self.len(kind) > 0 || self.has_omitted(kind)
     }
@@ -368,7 +376,7 @@ impl Elements {
         self.expiry_override.map_or(hash_sum, |(version, _)| mix(mix(hash_sum, version.hlc.0), version.node))
     }
 
-    /// Approximate memory usage.
+    /// The approximate memory usage in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -399,7 +407,8 @@ impl Elements {
         self.counts.get(kind as usize).copied().unwrap_or_default()
     }
 
-    /// Number of live elements whose kind sorts before `kind`.
+    /// The *rank* (zero-based index) in `live` at which the elements of `kind` start. It equals the number of
+    /// live elements whose kind sorts before `kind`.
     fn start_rank(&self, kind: ElementKind) -> usize {
         self.counts.iter().take(kind as usize).sum()
     }
@@ -426,7 +435,7 @@ impl Elements {
         self.live.iter_from(from).take_while(move |element| element.id.kind == kind)
     }
 
-    /// Number of elements of the same kind that sort before `id`.
+    /// The number of live elements that have the same kind as `id` and sort before it.
     pub fn rank_of(&self, id: ElementId) -> usize {
         self.live.rank(&id) - self.start_rank(id.kind)
     }

@@ -1,4 +1,5 @@
-//! The on-disk encoding of rows as engine key-value pairs.
+//! The on-disk encoding of rows as key-value pairs of the storage engine. In the layouts below, `BE` means
+//! big-endian, and square brackets enclose optional fields.
 //!
 //! ```text
 //! row key    prefix u32 BE | db u8 | key length varint | key | cell kind u8
@@ -10,14 +11,15 @@
 //! ```
 //!
 //! The prefix is the top 32 bits of the key's ring position, so the rows of a slot are contiguous. The bits
-//! of the version are inverted (`!hlc`, `!node`), so that the newest row of a cell sorts first. All other
-//! cell kinds sort before the register. So if a key's first row is a register row, the key is a plain string,
-//! and one seek serves the read.
+//! of the version are inverted (`!hlc`, `!node`), so that the newest row of a cell sorts first. The register
+//! sorts after all other cells of its key. So if a key's first row is a register row, the key has no other
+//! cells, and a single seek is enough to read it.
 //!
 //! A string longer than [`PART_BYTES`] is split into *parts*, which are stored as separate entries after all
 //! rows of its key. This limits memory use, because the storage engine holds several copies of a value in
-//! memory during a flush or compaction. The row itself then stores only the length. Parts have the version of
-//! their row, are written before it, and are removed after it ([`crate::superseded`]).
+//! memory during a flush or compaction. The string's register row then stores only the string's length. The
+//! parts have the same version as that row. They are written before the row is written, and removed after the
+//! row is removed (see [`crate::superseded`]).
 //!
 //! Varints are LEB128 in shortest form. The top two bits of a row value's first byte are reserved for a
 //! format number, which is currently 0.
@@ -35,7 +37,7 @@ pub(crate) const KIND_COUNTER: u8 = 1;
 pub(crate) const KIND_ELEMENT: u8 = 2;
 pub(crate) const KIND_REGISTER: u8 = 3;
 const KIND_PART: u8 = 5;
-/// Never stored: see [`Cell::Patch`].
+/// This kind never appears on disk, because a patch is stored as one row per element. See [`Cell::Patch`].
 const KIND_PATCH: u8 = 6;
 
 const BODY_TOMBSTONE: u8 = 1;
@@ -43,15 +45,16 @@ const BODY_VALUE: u8 = 2;
 const BODY_COUNTER: u8 = 3;
 const BODY_SIBLINGS: u8 = 4;
 const BODY_IN_PARTS: u8 = 5;
-/// The body kind of a string with a [`StringEncoding`] is this number plus the encoding's code. That code is
-/// at least 1, so the sum never equals `BODY_IN_PARTS`.
+/// The `BODY_*` constants are the values of the kind field in a row value. For a string with a
+/// [`StringEncoding`], the kind is this number plus the encoding's code. That code is at least 1, so the sum
+/// never equals `BODY_IN_PARTS`.
 const BODY_WITH_ENCODING: u8 = 5;
 const BODY_MASK: u8 = 0x0f;
 const FLAG_EXPIRY: u8 = 0x10;
 
-/// Bytes of a version at the end of a row key.
+/// The length in bytes of the version at the end of a row key.
 pub(crate) const VERSION_BYTES: usize = 16;
-/// Bytes of the position prefix at the start of a row key.
+/// The length in bytes of the prefix (the top bits of the ring position) at the start of a row key.
 pub(crate) const PREFIX_BYTES: usize = 4;
 /// Maximum length of a string that is stored inline in its row, and of each part of a longer string.
 pub const PART_BYTES: usize = 1 << 20;
@@ -76,7 +79,7 @@ pub(crate) struct RowKey<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RowValue<'a> {
     pub(crate) expiry: Option<UnixMillis>,
-    /// An empty string if the value is stored in parts.
+    /// The row's content. For a string that is stored in parts, this is an empty string.
     pub(crate) body: Body<'a>,
     /// The string's length if it is stored in parts, otherwise 0.
     pub(crate) parts_bytes: usize,
@@ -118,7 +121,7 @@ pub(crate) fn put_row_key(out: &mut Vec<u8>, row: &Row<'_>) {
     put_row_version(out, row.version);
 }
 
-/// Appends the key of part `index` of the string of `row`.
+/// Appends the part key for the part with the number `index` of the string in `row`.
 pub(crate) fn put_part_key(out: &mut Vec<u8>, row: &Row<'_>, index: u32) {
     put_key(out, row.key);
     out.push(KIND_PART);
@@ -146,7 +149,8 @@ pub(crate) fn is_in_parts(row: &Row<'_>, string: &[u8]) -> bool {
     string.len() > PART_BYTES && row.cell == Cell::Register
 }
 
-/// Appends the row value of `row`, omitting a string that is longer than [`PART_BYTES`].
+/// Appends the row value of `row`. For a string that is stored in parts, the row value holds only the
+/// string's length.
 pub(crate) fn put_row_value(out: &mut Vec<u8>, row: &Row<'_>) {
     let kind = match row.body {
         Body::Tombstone => BODY_TOMBSTONE,
@@ -300,7 +304,8 @@ pub(crate) fn varint_bytes(value: usize) -> usize {
     varint::length(value as u64)
 }
 
-/// Parses a length of at most 32 bits from the front of `bytes`.
+/// Parses a varint that holds a length from the front of `bytes`. The length must fit in 32 bits. Returns the
+/// length and the remaining bytes.
 pub(crate) fn take_varint(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let (value, rest) = varint::take(bytes)?;
     Some((usize::try_from(u32::try_from(value).ok()?).ok()?, rest))

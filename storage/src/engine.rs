@@ -26,7 +26,7 @@ pub(crate) enum Tier {
     Memory,
     /// Memory and disk.
     Disk,
-    /// Memory and disk, without filling the block cache. For long values that are rarely read.
+    /// Memory and disk, without filling the block cache. Used for long values that are rarely read.
     DiskUncached,
 }
 
@@ -56,11 +56,11 @@ pub(crate) enum WalkResult {
     Incomplete,
 }
 
-/// The visitor of a walk: receives one entry (key, value) and decides where to continue. It must not call the
-/// engine, because such a call could deadlock.
+/// The visitor of a walk: receives one entry (key, value) and decides where to continue. The visitor must not
+/// call the engine, because such a call could deadlock.
 pub(crate) type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> Result<Advance, StorageError> + 'a;
 
-/// Writes a final batch to the salvaged copy, and replaces the corrupt database with it.
+/// Writes a final batch to the salvaged copy, and replaces the corrupt database with that copy.
 pub(crate) type InstallCopy<'a> = dyn FnMut(&mut Batch) -> Result<(), StorageError> + 'a;
 /// The last step of a salvage. Receives the ranges of ring positions that contain all the unreadable rows,
 /// and calls [`InstallCopy`] to install the salvaged copy.
@@ -79,8 +79,8 @@ pub(crate) trait Engine: Send + Sync {
     /// [`StorageError::Full`] if the disk is full. Nothing is written, and later writes may succeed.
     fn write(&self, batch: &[u8], sync: bool) -> Result<(), StorageError>;
 
-    /// Backpressure: blocks while so much data is waiting to be flushed from memtables to files that the
-    /// engine would soon block all writes.
+    /// Applies backpressure: blocks the caller if so much data is waiting to be flushed from memtables to
+    /// files that the engine would soon stall all writes.
     fn wait_for_flush_backlog(&self) -> Result<(), StorageError> {
         Ok(())
     }
@@ -112,16 +112,17 @@ pub(crate) trait Engine: Send + Sync {
     /// Disk size and free space; [`DiskSpace::UNLIMITED`] if unknown.
     fn space(&self) -> DiskSpace;
 
-    /// Resumes writes after they were stopped by a full disk. Call it once space is available.
+    /// Resumes writes after they were stopped by a full disk. Call this method once space is available again.
     fn make_writable(&self) -> Result<(), StorageError> {
         Ok(())
     }
 
-    /// Releases resources that are kept for reuse by reads, such as iterators, if they have not been used
-    /// since the last call.
+    /// Releases the resources that the engine keeps so that later reads can reuse them, such as iterators.
+    /// Only resources that have not been used since the previous call are released.
     fn release_idle(&self);
 
-    /// Verifies that the column family IDs in batches match the engine's. Called before the first write.
+    /// Verifies that encoded batches and the engine use the same ID for each column family. Called before the
+    /// first write.
     fn check(&self) -> Result<(), StorageError> {
         Ok(())
     }
@@ -135,14 +136,14 @@ pub(crate) trait Engine: Send + Sync {
     }
 
     /// Salvages a corrupt database by replacing it with a copy of all readable data. Reads and writes
-    /// continue except during the final switch. If other replicas have the data (`has_replicas`), the copy
-    /// leaves each range with unreadable rows completely empty, because the rows that survive in such a range
-    /// may be older than the lost ones.
+    /// continue except during the final switch to the copy. If other replicas have the data (`has_replicas`),
+    /// each range of ring positions that contains unreadable rows is left completely empty in the copy,
+    /// because the rows that survive in such a range may be older than the lost ones.
     fn salvage(&self, _has_replicas: bool, _finish: &mut FinishSalvage<'_>) -> Result<(), StorageError> {
         Ok(())
     }
 
-    /// Creates a database in the new directory `to` that contains all earlier writes.
+    /// Creates a copy of the database in the new directory `to`. The copy contains all earlier writes.
     fn checkpoint(&self, _to: &Path) -> Result<(), StorageError> {
         Err(StorageError::Failed { detail: "the in-memory engine does not support checkpoints".into() })
     }
@@ -161,7 +162,9 @@ pub(crate) trait Cursor {
     fn entry(&self) -> Option<(&[u8], &[u8])>;
 }
 
-/// Number of older versions to step over before seeking instead (a step costs about a tenth of a seek).
+/// To skip the older versions of a cell, a walk first advances entry by entry, because one such step costs
+/// about a tenth as much as a seek. If the cell has not ended after this many steps, the walk seeks past the
+/// rest.
 const STEPS_BEFORE_SEEK: usize = 8;
 
 /// Walks `cursor` from `start` for as long as the keys satisfy `is_in_range`.
@@ -214,8 +217,8 @@ fn skip_cell(cursor: &mut impl Cursor, cell_prefix: &mut Vec<u8>) {
             return;
         }
     }
-    // Seek past the oldest possible version. Versions are stored inverted, so all bits of the oldest are set,
-    // and one more byte gives a key that sorts after it.
+    // Seek past the oldest possible version. Versions are stored inverted, so the oldest version is encoded
+    // with all bits set. Appending one more byte gives a key that sorts after that encoding.
     cell_prefix.extend_from_slice(&[0xff; VERSION_BYTES]);
     cell_prefix.push(0);
     cursor.seek(cell_prefix);

@@ -13,18 +13,18 @@ pub enum StorageError {
     /// The disk is full. Nothing was written, and the write may be retried once space is available.
     #[error("the disk is full: {detail}")]
     Full { detail: String },
-    /// Data on disk is corrupt. This read fails, but other keys may be intact.
+    /// Data on disk is corrupt. The read that found the corruption fails, but other keys may be intact.
     #[error("corrupt data on disk: {detail}")]
     Corrupt {
         /// A description of the corruption.
         detail: String,
     },
-    /// This node may have lost some of the requested rows, and anti-entropy has not restored them yet. Read
-    /// from other replicas.
+    /// This node may have lost some of the requested rows, and anti-entropy has not restored them yet. The
+    /// caller should read from other replicas instead.
     #[error("this replica may have lost rows, and anti-entropy has not restored them yet")]
     Incomplete,
-    /// The data directory uses another version of the on-disk format. The attempt to open it has not modified
-    /// its data.
+    /// The data directory uses another version of the on-disk format. The failed attempt to open the
+    /// directory has not modified any data.
     #[error(
         "the data directory has on-disk format {found}, this program supports format {supported}: run `gyre export` with the version that wrote it, and `gyre import` into a new cluster"
     )]
@@ -37,7 +37,8 @@ pub enum StorageError {
     /// Another process has the data directory open.
     #[error("the data directory {} is in use by another process", dir.display())]
     InUse { dir: PathBuf },
-    /// The operating system or the engine failed to perform a read or to open the directory.
+    /// Any other failure of the operating system or the engine, for example during a read or while opening
+    /// the data directory.
     #[error("storage error: {detail}")]
     Failed { detail: String },
 }

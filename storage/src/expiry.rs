@@ -11,8 +11,9 @@ use crate::version::{UnixMillis, Version};
 /// An entry of the expiry index that is *due*: its expiry time has been reached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DueEntry {
-    /// The expiry time of the row. For a row of siblings, it is the earliest expiry among the siblings whose
-    /// values the expiry sweeper had not yet freed when the entry was written.
+    /// The expiry time of the row. A row of siblings holds several values, each of which can have its own
+    /// expiry, and the expiry sweeper frees them one by one. For such a row, this is the earliest expiry
+    /// among the values that had not been freed when the entry was written.
     pub expiry: UnixMillis,
     pub db: u8,
     pub key: Vec<u8>,
@@ -33,8 +34,8 @@ impl ExpiryCursor {
     }
 }
 
-/// Returns up to `limit` entries after the index key `after` that are due at `now`, earliest first. Also
-/// returns the index key of the last one, or `after` if there is none.
+/// Returns up to `limit` entries that are due at `now`, earliest first, starting after the index key `after`.
+/// Also returns the index key of the last returned entry, or `after` if no entry is returned.
 pub(crate) fn due_entries(
     engine: &dyn Engine,
     after: Vec<u8>,
@@ -66,7 +67,7 @@ pub(crate) fn due_entries(
     Ok((entries, last))
 }
 
-/// Appends the index key of `entry`.
+/// Appends to `out` the key under which `entry` is stored in the expiry index.
 pub(crate) fn put_index_key(out: &mut Vec<u8>, entry: &DueEntry) {
     let key = KeyRef::new(entry.db, &entry.key);
     let row = Row {

@@ -3,20 +3,20 @@
 /// A column family. The discriminant is its ID in RocksDB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Family {
-    /// Rows, by row key.
+    /// The rows, sorted by row key.
     Rows = 0,
-    /// One entry for each row with an expiry, by time.
+    /// The expiry index: one entry for each row that has an expiry, sorted by expiry time.
     Expiry = 1,
-    /// Small metadata records, by name.
+    /// Small metadata records, sorted by name.
     Meta = 2,
-    /// Hints: the keys for which another node missed writes, by target node.
+    /// Hints: the keys for which another node has missed writes, grouped by that node's ID.
     Hints = 3,
-    /// The leaves of Merkle trees, by slot.
+    /// The leaves of the Merkle trees, grouped by slot.
     Tree = 4,
-    /// Dirty marks: the segments of the ring (fixed subranges of a slot) with rows that have not been hashed
-    /// into the slot's Merkle tree yet.
+    /// Dirty marks. Each slot is divided into fixed ranges called *segments*. A dirty mark records that a
+    /// segment has rows that have not been hashed into the slot's Merkle tree yet.
     Dirty = 5,
-    /// The transaction log: intents and records of transactions that are not finished, by transaction ID.
+    /// The transaction log: the intents and Paxos votes of unfinished transactions, sorted by transaction ID.
     Transactions = 6,
 }
 

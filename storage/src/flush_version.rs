@@ -11,7 +11,8 @@ use crate::version::{Hlc, Version};
 pub(crate) const DATABASES_MAX: usize = 256;
 const VERSION_BYTES: usize = 16;
 
-/// The flush version of every database, shared with the compaction filter. Flush versions only increase.
+/// The flush version of every database, shared with the compaction filter, which removes the deleted rows
+/// from disk. Flush versions only increase.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FlushVersions(Arc<ArcSwap<Vec<Version>>>);
 
@@ -21,12 +22,13 @@ impl FlushVersions {
         for_db(&self.0.load(), db)
     }
 
-    /// All flush versions, by database number. Databases past the end were never flushed.
+    /// All flush versions, indexed by database number. A database whose number is beyond the end of the
+    /// vector was never flushed.
     pub(crate) fn all(&self) -> Arc<Vec<Version>> {
         self.0.load_full()
     }
 
-    /// Installs `merged`, the result of [`FlushVersions::merged_with`].
+    /// Replaces the flush versions with `merged`, the result of [`FlushVersions::merged_with`].
     pub(crate) fn install(&self, merged: Vec<Version>) {
         self.0.store(Arc::new(merged));
     }
@@ -50,8 +52,8 @@ impl FlushVersions {
     }
 }
 
-/// Looks up `db` in `flush_versions`, which is indexed by database number; [`Version::ZERO`] if it was never
-/// flushed.
+/// Looks up `db` in `flush_versions`, which is indexed by database number. Returns [`Version::ZERO`] if the
+/// database was never flushed.
 pub(crate) fn for_db(flush_versions: &[Version], db: u8) -> Version {
     flush_versions.get(usize::from(db)).copied().unwrap_or_default()
 }

@@ -1,6 +1,6 @@
 //! Storage for hints and repair marks. A hint names a key for which another node, the *target*, has missed a
-//! write. When a hint is dropped or expires, its slot gets a *repair mark* instead, so that anti-entropy
-//! repairs the whole slot. Hints and marks are written without reading their previous values.
+//! write. When a hint is dropped or expires, the slot of its key gets a *repair mark* instead, so that
+//! anti-entropy repairs the whole slot. Hints and marks are written without reading their previous values.
 //!
 //! ```text
 //! hint key    target u64 BE | prefix u32 BE | db u8 | key        in the hints family
@@ -11,9 +11,10 @@
 //! (`prefix` is the top 32 bits of the key's ring position, and BE means big-endian.)
 //!
 //! Hints are a set of keys per target, not a log: a key written a thousand times has one hint. A hint is
-//! committed in the same batch as its row. For each target, an in-memory index ([`HintIndex`]) holds the
-//! hashes of the hinted keys and the oldest missed timestamp. So the number and size of the hints are known
-//! exactly, although a write does not check on disk whether its key already has a hint.
+//! committed in the same batch as the row that the target has missed. For each target, an in-memory index
+//! ([`HintIndex`]) holds the hashes of the hinted keys and, for each key, the timestamp of the oldest missed
+//! write. So the number and size of the hints are known exactly, although a write does not check on disk
+//! whether its key already has a hint.
 //!
 //! After a hint has been *replayed* (its key's record was delivered to the target), it is removed only if its
 //! stored value is still the same. Every write of a hint assigns a new sequence number, so an unchanged value
@@ -21,10 +22,11 @@
 //! do not always arrive in timestamp order.
 //!
 //! The removal of hints, repair marks or fallback rows (rows that this node stores on behalf of a replica
-//! that is down) is optimistic ([`Removal`]). It first reads the entries to remove, which may be slow.
-//! Meanwhile, concurrent commits record the hints and marks that they add, and the removal then spares the
-//! affected entries. Commits that carry hints may overlap each other, and are blocked only while the removal
-//! writes its deletions. Commits without hints take no lock.
+//! that is down) is optimistic ([`Removal`]). A removal first reads the entries to remove, which may be slow,
+//! without blocking commits. Meanwhile, concurrent commits record the hints and marks that they add. The
+//! removal then leaves the entries of those keys and slots in place. Commits that contain hints can run
+//! concurrently with each other, and are blocked only while the removal writes its deletions. Commits without
+//! hints take no lock.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -42,10 +44,10 @@ use crate::version::{Hlc, Version};
 
 /// Length of a hint's value.
 pub(crate) const VALUE_BYTES: usize = 16;
-/// Length of the fields that precede the user key in a hint's key.
+/// Length of the fields that precede the Redis key in the engine key of a hint.
 const HEADER_BYTES: usize = 8 + 4 + 1;
-/// Estimated size of a hint beyond its key: the rest of its entry, engine overhead, and its hash in the
-/// index.
+/// Estimated number of bytes that a hint takes in addition to the Redis key: the other fields of its entry,
+/// the engine's overhead, and the key's hash in the in-memory index.
 const OVERHEAD_BYTES: u64 = 64;
 const REPAIR_MARK_PREFIX: &str = "storage.mark.";
 
@@ -54,7 +56,8 @@ const REPAIR_MARK_PREFIX: &str = "storage.mark.";
 pub struct Hint {
     pub db: u8,
     pub key: Vec<u8>,
-    /// Timestamp of the missed row. If several rows were missed, that of the one recorded last.
+    /// Timestamp of the missed row. If several rows were missed, this is the timestamp of the row whose hint
+    /// was written last, which need not be the newest row.
     pub missed: Hlc,
     /// Sequence number that distinguishes this hint from earlier and later hints for the same key.
     pub sequence: u64,
@@ -87,7 +90,8 @@ pub struct HintStats {
     pub next_sequence: u64,
 }
 
-/// Hint counters since the store was opened.
+/// Statistics on the hints for all targets. All fields except `bytes` count events since the store was
+/// opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HintCounts {
     /// Approximate current size of all hints.
@@ -101,7 +105,7 @@ pub struct HintCounts {
     pub dropped: u64,
     /// Hints removed because of their age. Their slots are marked for repair.
     pub expired: u64,
-    /// Keys whose fallback rows were deleted after they were delivered to the keys' replicas.
+    /// Keys whose fallback rows this node has delivered to the replicas and then deleted.
     pub handed_off: u64,
 }
 
@@ -112,7 +116,7 @@ pub struct HintExpiryPass {
     departed: BTreeSet<u64>,
     /// The engine key of the last hint examined; initially empty.
     after: Vec<u8>,
-    /// The oldest missed timestamp seen for each target.
+    /// For each target, the oldest [`Hint::missed`] timestamp among the hints that the pass has kept so far.
     oldest: BTreeMap<u64, Hlc>,
 }
 
@@ -146,8 +150,8 @@ fn decode(key: &[u8], value: &[u8]) -> Result<(u64, Hint), StorageError> {
     decoded.ok_or_else(|| StorageError::corrupt("malformed hint"))
 }
 
-/// Up to `limit` hints for `target` in ring order, starting after `after`, or at the first hint if it is
-/// `None`.
+/// Up to `limit` hints for `target` in ring order, starting after the hint `after`. If `after` is `None`,
+/// starts at the target's first hint.
 pub(crate) fn page(
     engine: &dyn Engine,
     target: u64,
@@ -200,8 +204,9 @@ pub(crate) fn marks(engine: &dyn Engine) -> Result<Vec<(Slot, Hlc)>, StorageErro
 /// The in-memory index of one target's hints.
 #[derive(Debug, Default)]
 struct TargetIndex {
-    /// For the hash of each hinted key, the oldest timestamp that the target missed. It is 0 (unknown) for a
-    /// hint that was loaded from disk, because the disk holds only the timestamp that was recorded last.
+    /// For the hash of each hinted key, the timestamp of the oldest write that the target missed. The
+    /// timestamp is 0 (unknown) for a hint that was loaded from disk, because the disk holds only the
+    /// timestamp that was recorded last.
     keys: HashMap<u64, Hlc>,
     bytes: u64,
     oldest: Hlc,
@@ -237,7 +242,8 @@ fn hint_bytes(key_len: usize) -> u64 {
 /// The in-memory index of all hints.
 #[derive(Debug, Default)]
 pub(crate) struct HintIndex {
-    /// Held shared by commits that carry hints, and exclusively while a removal is written.
+    /// Commits that contain hints hold this lock for reading. A removal holds it for writing while it writes
+    /// its deletions.
     commit_lock: RwLock<()>,
     /// Serializes removals.
     removal_lock: Mutex<()>,
@@ -281,8 +287,9 @@ impl HintIndex {
         })
     }
 
-    /// Adds a hint to `batch`. Marks the slot for repair instead if hints for `target` are closed, or if the
-    /// hint is for a new key and the size limit has been reached. Returns whether a hint was added.
+    /// Adds a hint to `batch`. Marks the key's slot for repair instead if `target` is *closed* (it has been
+    /// down so long that no new hints are stored for it), or if the size limit has been reached and `target`
+    /// has no hint for this key yet. Returns whether a hint was added.
     pub(crate) fn stage(&self, batch: &mut Batch, target: u64, key: KeyRef<'_>, missed: Version) -> bool {
         let is_full = self.bytes.load(Ordering::Relaxed) >= self.bytes_max.load(Ordering::Relaxed);
         let is_accepted =
@@ -311,9 +318,9 @@ impl HintIndex {
         self.targets.lock().values().any(|index| index.keys.contains_key(&hash))
     }
 
-    /// Returns a guard that keeps removals from writing. A commit that carries hints or repair marks must
-    /// hold it from before its write until it has called [`HintIndex::record_stored`] and
-    /// [`HintIndex::record_repair_marks`].
+    /// Returns a guard that keeps removals from writing. A commit that contains hints or repair marks must
+    /// acquire the guard before it writes its batch, and hold the guard until it has called
+    /// [`HintIndex::record_stored`] and [`HintIndex::record_repair_marks`].
     pub(crate) fn commit_guard(&self) -> RwLockReadGuard<'_, ()> {
         self.commit_lock.read()
     }
@@ -351,7 +358,8 @@ impl HintIndex {
         self.dropped.fetch_add(hints, Ordering::Relaxed);
     }
 
-    /// Records the removal of replayed or expired hints.
+    /// Records the removal of `hints`. They count as expired if `is_expiry` is set, and as replayed
+    /// otherwise.
     pub(crate) fn record_removed(&self, hints: &[(u64, Hint)], is_expiry: bool) {
         let mut targets = self.targets.lock();
         for (target, hint) in hints {
@@ -368,8 +376,9 @@ impl HintIndex {
         self.handed_off.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Records the oldest timestamps found by a pass over all hints. The pass may have missed hints that were
-    /// added while it ran, but those are for recent writes, so they are not the oldest.
+    /// Records the oldest timestamps found by a pass over all hints. The pass may have overlooked hints that
+    /// were added while it ran. That does no harm: such hints are for recent writes, so they are not the
+    /// oldest.
     pub(crate) fn record_oldest(&self, oldest: &BTreeMap<u64, Hlc>) {
         for (target, index) in self.targets.lock().iter_mut() {
             if let Some(&seen) = oldest.get(target) {
@@ -432,22 +441,24 @@ impl ConcurrentCommits {
         self.hints.contains(&hash)
     }
 
-    /// Whether `slot` was marked for repair again.
+    /// Whether `slot` was marked for repair again after the removal began.
     pub(crate) fn has_mark(&self, slot: Slot) -> bool {
         self.marks.contains(&slot)
     }
 }
 
-/// A removal in progress. Only one runs at a time: the next blocks until this one is dropped.
+/// A removal in progress. Only one removal runs at a time: [`HintIndex::begin_removal`] blocks until the
+/// previous `Removal` has been dropped.
 pub(crate) struct Removal<'a> {
     index: &'a HintIndex,
     _guard: MutexGuard<'a, ()>,
 }
 
 impl Removal<'_> {
-    /// Calls `write`, which must delete the entries that the removal has found, except those that its
-    /// argument lists as committed in the meantime. Commits that carry hints are blocked during the call, so
-    /// `write` must not read from or wait for the disk.
+    /// Calls `write`, which must delete the entries that the removal has found, except those whose key or
+    /// slot has received a new hint or repair mark in the meantime. The argument of `write` lists these keys
+    /// and slots. Commits that contain hints are blocked during the call, so `write` must not read from or
+    /// wait for the disk.
     pub(crate) fn finish<T>(self, write: impl FnOnce(&ConcurrentCommits) -> T) -> T {
         let _exclusive = self.index.commit_lock.write();
         let concurrent = mem::take(&mut *self.index.concurrent_commits.lock()).unwrap_or_default();

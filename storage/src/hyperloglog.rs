@@ -1,4 +1,4 @@
-//! HyperLogLog as a CRDT: additions made on different nodes merge.
+//! HyperLogLog as a CRDT: items can be added on different nodes concurrently, and the results are merged.
 //!
 //! A HyperLogLog is a string in Redis's format, so it can be copied to and from Redis:
 //!
@@ -7,12 +7,16 @@
 //! ```
 //!
 //! Encoding 0 (dense) packs 6 bits per register, starting at the lowest bit of the first byte. Encoding 1
-//! (sparse) is run-length encoded. Gyre reads both, writes the dense one, and never uses the cached count.
+//! (sparse) is run-length encoded. Gyre reads both encodings, writes only the dense one, and never uses the
+//! cached count.
 //!
-//! Each actor records its additions in its own cell, which holds a complete HyperLogLog (a *sketch*) and is
-//! stored like an element of a collection. The key's value is the register-wise maximum of these cells and of
-//! the string that the key held before. In this file, "register" means one of the 16,384 counters of a
-//! HyperLogLog, not the cell that holds a key's string.
+//! In this file, "register" means one of the 16,384 counters of a HyperLogLog, not the cell that holds a
+//! key's string.
+//!
+//! Each actor records its additions (`PFADD`) in its own cell, which holds a complete HyperLogLog (a
+//! *sketch*) and is stored like an element of a collection. The key's value is the register-wise maximum of
+//! these cells and of the key's stored string, if it has one (for example, a HyperLogLog that was written
+//! with `SET`).
 
 use crate::elements::{ElementId, ElementKind, Elements};
 
@@ -33,7 +37,7 @@ pub enum HyperLogLogError {
     Corrupt,
 }
 
-/// The registers, in the dense encoding.
+/// A HyperLogLog, held as a string in the dense encoding.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HyperLogLog(Vec<u8>);
 
@@ -64,7 +68,8 @@ impl HyperLogLog {
         self.0
     }
 
-    /// Raises register `index` to at least `rank`. Returns whether it changed.
+    /// Sets register `index` to the value `rank`, unless its value is already at least that high. Returns
+    /// whether the register changed.
     pub fn raise(&mut self, index: usize, rank: u8) -> bool {
         let (byte, shift) = (HEADER.len() + index * 6 / 8, index * 6 % 8);
         let Some([low, rest @ ..]) = self.0.get_mut(byte..) else { return false };

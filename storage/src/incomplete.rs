@@ -1,9 +1,9 @@
 //! Incomplete slots: those for which this node may have lost rows.
 //!
-//! After disk corruption, or after starting from a stale copy of its data, a node may lack rows that it has
-//! acknowledged. Reads of an affected slot fail, so that coordinators use other replicas, until anti-entropy
-//! with every other replica has completed. The slot is [marked for repair](crate::Store::marked_slots), and
-//! becomes complete when that mark is removed.
+//! After disk corruption, or after starting from a stale copy of its data, a node may lack rows whose writes
+//! it has acknowledged. Reads of an affected slot fail, so that coordinators use other replicas, until
+//! anti-entropy with every other replica has completed. The slot is
+//! [marked for repair](crate::Store::marked_slots), and becomes complete when that mark is removed.
 //!
 //! ```text
 //! "storage.incomplete" = 2,048 bytes: one bit per slot, lowest first     in the meta family
@@ -26,7 +26,8 @@ const META_INCOMPLETE: &str = "storage.incomplete";
 /// The incomplete slots of a store.
 #[derive(Debug, Default)]
 pub(crate) struct IncompleteSlots {
-    /// Fast path: lets reads skip the set while it is empty.
+    /// Whether any slot is incomplete. As a fast path, reads check this flag first, and load `slots` only if
+    /// it is set.
     is_nonempty: AtomicBool,
     slots: ArcSwap<SlotSet>,
 }
@@ -43,9 +44,9 @@ impl IncompleteSlots {
         Ok(incomplete)
     }
 
-    /// Fails if any of `slots` is incomplete. Call it after reading the slots, not before. A slot is declared
-    /// incomplete before its rows disappear, so a check after the read catches every read that has missed
-    /// rows.
+    /// Fails if any of `slots` is incomplete. Call this method after reading the slots' rows, not before. A
+    /// slot is declared incomplete before its rows disappear, so a check after the read catches every read
+    /// that has missed rows.
     pub(crate) fn check(&self, mut slots: impl Iterator<Item = Slot>) -> Result<(), StorageError> {
         if self.is_nonempty.load(Ordering::Acquire) {
             let incomplete = self.slots.load();

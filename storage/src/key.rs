@@ -9,8 +9,8 @@ pub const SLOTS: u16 = 16_384;
 
 /// The limit on the [`repeated_name_bytes`] of one commit.
 pub const REPEATED_NAME_BYTES_MAX: usize = 64 << 20;
-/// Only the bytes of a key name beyond this length count toward [`repeated_name_bytes`]. A shorter name adds
-/// less to a row than the row's fixed overhead.
+/// Only the bytes of a key name beyond this length count toward [`repeated_name_bytes`]. A shorter name is
+/// negligible, because it takes less space than the fixed overhead of a row.
 const SHORT_NAME_BYTES: usize = 64;
 
 /// The extra bytes that are written because the key name `name` is repeated in each of `rows` rows. On disk,
@@ -29,9 +29,9 @@ pub enum Projection<'a> {
     /// The whole record, however long it takes to load a large collection.
     #[default]
     Whole,
-    /// The whole record, unless the key is a large collection that must first be loaded from disk. In that
-    /// case the read reports that the record is not ready, and the caller may request only the elements that
-    /// it needs.
+    /// The whole record, but only if it is available quickly. If the key is a large collection that must
+    /// first be loaded from disk, the read instead reports that the record is not ready. The caller may then
+    /// request only the elements that it needs.
     WholeIfReady,
     /// The elements with these [encoded IDs](crate::ElementId::put), and, for each
     /// [kind of element](crate::ElementKind), whether the key has further elements.
@@ -43,10 +43,11 @@ impl Projection<'_> {
     pub const NO_ELEMENTS: Projection<'static> = Projection::Elements(&[]);
 }
 
-/// A key with its database and its ring position, which is computed once when the key enters the node.
+/// A key with its database and its ring position, which is computed only once, when the node receives the
+/// key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct KeyRef<'a> {
-    /// The database number of `SELECT`; part of the row key, not of the slot.
+    /// The database number, as chosen with `SELECT`. It is part of the row key, but does not affect the slot.
     pub db: u8,
     pub key: &'a [u8],
     /// The key's position on the ring: 14 bits of slot, then the top 50 bits of the key's murmur3 hash.
@@ -83,9 +84,10 @@ impl<'a> KeyRef<'a> {
         (self.position >> 32) as u32
     }
 
-    /// A hash of the key *and* its database, for conflict checks, lock stripes and caches.
+    /// A hash of the key *and* its database, used to detect conflicts, to choose among striped locks, and to
+    /// look up the key in caches.
     pub fn hash64(&self) -> u64 {
-        // The position's low bits are murmur3 output; only the database must still be mixed in.
+        // The low bits of the position are already a hash of the key, so only the database must be mixed in.
         (self.position ^ u64::from(self.db)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
     }
 }
@@ -143,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn position_carries_slot_in_its_top_bits() {
+    fn the_top_bits_of_a_position_are_the_slot() {
         for key in [&b"a"[..], b"foo", b"{tag}x", b"", &[0xff; 100]] {
             let key_ref = KeyRef::new(3, key);
             assert_eq!(key_ref.slot(), slot_of(key));
@@ -152,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn hash_separates_databases() {
+    fn the_same_key_has_different_hashes_in_different_databases() {
         assert_ne!(KeyRef::new(0, b"k").hash64(), KeyRef::new(1, b"k").hash64());
     }
 }

@@ -1,17 +1,18 @@
-//! Key counts: the number of live keys per slot and database, maintained without a read before a write.
+//! Key counts: the number of live keys per slot and database, maintained without making a write read the key
+//! from disk first.
 //!
 //! A commit usually finds the previous state of a key in the row cache. It then adjusts the counts by the
 //! difference between that state and the new one, and the counts stay exact. If the previous state is unknown
 //! (because the cache entry was evicted), the commit assumes that the key already existed, and the slot is
-//! *inexact* until it is recounted. After a restart every slot is *uncounted*. A recount scans a slot's keys
-//! without blocking writes: the caller first takes a snapshot of the slot's change counter
-//! ([`KeyCounts::begin_recount`]), and the result is discarded if the slot has changed by the end of the
-//! scan.
+//! *inexact* until it is recounted. After a restart every slot is *uncounted*: nothing is known about its
+//! number of keys. A recount scans a slot's keys without blocking writes: the caller first takes a snapshot
+//! of the slot's change counter ([`KeyCounts::begin_recount`]), and the result is discarded if the slot has
+//! changed by the end of the scan.
 //!
-//! Keys also expire without a write. So each slot's count is valid as of some time, and includes the earliest
-//! and the latest expiry among the slot's keys. Between these two expiries, it is unknown how many of the
-//! keys have expired, so the slot is inexact then too. The expiry sweeper subtracts expired keys from the
-//! counts as it processes them.
+//! Keys also expire without a write. So each slot's count refers to a particular time, and is stored together
+//! with the earliest and the latest expiry among the slot's keys. While the current time lies between these
+//! two expiries, it is unknown how many of the keys have expired, so the slot is inexact during that period
+//! too. The expiry sweeper subtracts expired keys from the counts as it processes them.
 
 use std::sync::Arc;
 
@@ -36,8 +37,8 @@ pub struct KeyCount {
     pub ttl_ms: u64,
 }
 
-/// A key's [`EffectiveExpiry`], the time at which it ceases to exist, before and after a write or a visit of
-/// the expiry sweeper.
+/// The change in a key's [`EffectiveExpiry`] (the time at which the key ceases to exist) that is caused by a
+/// write or by the expiry sweeper.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ExpiryTransition {
     /// `None` if unknown.
@@ -57,8 +58,8 @@ impl ExpiryTransition {
 /// The live keys of one database in one slot.
 #[derive(Clone, Copy, Debug)]
 struct SlotCount {
-    /// Number of keys without an expiry. Changes to one key may be reported out of order, so this field and
-    /// the next can be negative briefly.
+    /// Number of keys without an expiry. Changes to one key may be reported out of order, so `persistent` and
+    /// `expiring` can briefly be negative.
     persistent: i32,
     expiring: i32,
     /// Lower and upper bounds on the expiry times.
@@ -82,7 +83,8 @@ struct SlotState {
     accuracy: Accuracy,
     /// The count excludes keys that expire at or before this time.
     as_of: UnixMillis,
-    /// Number of changes to the slot, for validating a recount.
+    /// The slot's change counter. The result of a recount is accepted only if this counter has not changed
+    /// during the recount.
     changes: u32,
 }
 
@@ -96,15 +98,16 @@ struct Counts {
     /// The flush versions, per database, that the counts reflect.
     flush_versions: Arc<Vec<Version>>,
     /// A superset of the slots whose count is inexact or includes expiring keys.
-    /// [`KeyCounts::slots_to_recount`] examines only these, and removes from the set any slot that it finds
-    /// to be exact and without expiring keys.
+    /// [`KeyCounts::slots_to_recount`] examines only these slots, and removes a slot from the set if it is
+    /// exact and has no expiring keys.
     candidates: SlotSet,
     /// The time at which the candidates were last examined. If the clock goes back, all slots are candidates
     /// again.
     examined_at: UnixMillis,
 }
 
-/// A recount in progress: its slots, each with its change counter at the start.
+/// A recount in progress: the slots being recounted, each with the value that its change counter had when the
+/// recount began.
 pub(crate) struct Recount(Vec<(Slot, u32)>);
 
 impl Recount {
@@ -114,7 +117,7 @@ impl Recount {
     }
 }
 
-/// The result of a recount: slot, database and counts, in ring order.
+/// The result of a recount: a list of slot, database number and key count, sorted by slot.
 #[derive(Default)]
 pub(crate) struct RecountResult(Vec<(Slot, u8, SlotCount)>);
 
@@ -212,9 +215,9 @@ impl KeyCounts {
         counts.candidates = SlotSet::all();
     }
 
-    /// Updates the counts for `transitions`. `flush_versions` are those that were in effect when the
-    /// transitions were computed. If a database has been flushed since, the previous state of its keys counts
-    /// as unknown.
+    /// Updates the counts for `transitions`. `flush_versions` must be the flush versions that were in effect
+    /// when the transitions were computed. If a database has been flushed since, the previous state of its
+    /// keys counts as unknown.
     pub(crate) fn apply(
         &self,
         transitions: &[(Slot, u8, ExpiryTransition)],
@@ -298,9 +301,10 @@ impl KeyCounts {
         Recount(run.iter().map(|slot| (slot, changes(slot))).collect())
     }
 
-    /// Stores the result of a recount, which counted the keys that were live at `now` and not deleted by
-    /// `flush_versions`. Every commit whose rows the recount may have read must already have called
-    /// [`KeyCounts::apply`]. Slots that have changed since the recount began keep their previous counts.
+    /// Stores the result of a recount. `now` and `flush_versions` are the time and the flush versions that
+    /// the recount used to decide which keys are live. Every commit whose rows the recount may have read must
+    /// already have called [`KeyCounts::apply`]. Slots that have changed since the recount began keep their
+    /// previous counts.
     pub(crate) fn finish_recount(
         &self,
         recount: &Recount,
@@ -382,8 +386,9 @@ impl Counts {
         state.record_change(if transition.before.is_some() { Accuracy::Exact } else { Accuracy::Inexact });
         let as_of = state.as_of;
         let Some(slot_count) = self.slot_count_mut(slot, db) else { return };
-        // If the previous state is unknown, guess that a written key already existed with the same expiry,
-        // and that a deleted key existed without an expiry, provided that the slot has such keys.
+        // If the previous state is unknown, guess it. A written key is assumed to have existed with the same
+        // expiry. A deleted key is assumed to have existed without an expiry if the slot has any keys without
+        // an expiry, and otherwise not to have existed.
         let has_persistent_keys = slot_count.persistent > 0;
         let guess = if transition.after == EffectiveExpiry::ABSENT && has_persistent_keys {
             EffectiveExpiry::NEVER

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-/// When a commit counts as durable; the `appendfsync` of Redis.
+/// Determines when commits are synced to stable storage. Corresponds to Redis's `appendfsync` setting.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FsyncPolicy {
     /// A commit returns once its rows are on stable storage.
@@ -11,7 +11,8 @@ pub enum FsyncPolicy {
     /// second. A process crash loses nothing; a power failure loses at most the last second.
     #[default]
     EverySecond,
-    /// Like [`FsyncPolicy::EverySecond`], but without syncs: the operating system decides when to write.
+    /// Like [`FsyncPolicy::EverySecond`], but without syncs: the operating system decides when to write the
+    /// data to disk.
     No,
 }
 
@@ -19,10 +20,10 @@ pub enum FsyncPolicy {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Memtable {
     /// Gyre's own memtable (`storage/memtable`), which sorts rows into buckets by ring position. An insert
-    /// takes half as long as in the skip list.
+    /// takes half as long as with [`Memtable::SkipList`].
     #[default]
     Buckets,
-    /// RocksDB's default, which needs no custom code.
+    /// RocksDB's built-in default memtable, a skip list.
     SkipList,
 }
 
@@ -31,7 +32,7 @@ pub enum Memtable {
 pub struct StoreOptions {
     /// The data directory; created if it does not exist.
     pub dir: PathBuf,
-    /// When commits count as durable.
+    /// When commits are synced to stable storage.
     pub fsync: FsyncPolicy,
     /// The amount of row data that is buffered in memtables before it is flushed to an SST file.
     pub memtable_bytes: usize,
@@ -40,17 +41,18 @@ pub struct StoreOptions {
     /// Size of the cache for SST file blocks.
     pub block_cache_bytes: usize,
     /// Size of the row cache; 0 disables it. The key filter, a Bloom filter that tells which keys are absent,
-    /// takes an additional 1/32 of this size.
+    /// is allocated in addition to the row cache, and is 1/32 of its size.
     pub row_cache_bytes: usize,
-    /// A collection is *large* if it has more elements than this, including tombstones. If a large collection
-    /// is not cached, a read that must not wait reports that the record is not ready, instead of loading it.
+    /// A collection is *large* if it has more elements than this, including tombstones. Loading a large
+    /// collection from disk is slow. So if one is not cached, a read with [`crate::Projection::WholeIfReady`]
+    /// does not wait for it, and instead reports that the record is not ready.
     pub large_collection_threshold: usize,
     /// Approximate limit on the total size of hints. Beyond the limit, new hints are dropped, and their slots
     /// are marked for repair.
     pub hint_bytes_max: u64,
-    /// Maximum number of open SST files. The store opens only a few other files.
+    /// Maximum number of open SST files. Apart from SST files, the store opens only a few files.
     pub open_sst_files_max: usize,
-    /// Threads for flushes and compactions.
+    /// Number of threads for memtable flushes and compactions.
     pub background_jobs: usize,
 }
 

@@ -3,16 +3,17 @@
 //! A tombstone must stay until every replica has it, or the deleted value can be resurrected. A slot's
 //! watermark is a timestamp such that all its replicas are known to have every row up to that time
 //! ([`GcWatermark::hidden`]). A key is *dead* at the watermark if it was deleted or had expired by then
-//! ([`Record::is_dead_at`](crate::Record::is_dead_at)). Such a key is treated as if it had never existed.
-//! Replicas learn of the watermark at different times, so it advances in three phases. Each phase begins only
-//! after all replicas have completed the previous one:
+//! ([`Record::is_dead_at`](crate::Record::is_dead_at)). Such a key is eventually treated as if it had never
+//! existed. Replicas learn of a new watermark at different times, so the watermark takes effect in three
+//! phases, each with its own timestamp. Each phase begins only after all replicas have completed the previous
+//! one:
 //!
-//! 1. `hidden`: Merkle trees omit dead keys, and reads report them as absent. But some replica may not hide
-//!    the key yet, and would discard a counter cell that is not based on a register row at least as new as
-//!    the key's tombstone. So an increment of a dead key still writes a new register row, as it does for an
-//!    expired key.
-//! 2. `counted`: all replicas hide the dead keys, so counters can treat them as new keys: an increment writes
-//!    only a counter cell, without a register row as its base.
+//! 1. `hidden`: Merkle trees omit dead keys, and reads report them as absent. But some replica may not hide a
+//!    dead key yet. That replica still sees the key's tombstone, and would discard a counter cell whose base
+//!    is older than the tombstone. So an increment of a dead key still writes a new register row, as an
+//!    increment of an expired key does.
+//! 2. `counted`: all replicas hide the dead keys, so counter commands (hence the name) can treat them as new
+//!    keys: an increment writes only a counter cell, without a register row as its base.
 //! 3. `purged`: no node can still write a counter cell that is based on the register row of a dead key, and a
 //!    further anti-entropy session has confirmed that all replicas have the counter cells written earlier.
 //!    The rows may be removed ([`Store::purge`](crate::Store::purge)).
@@ -34,8 +35,9 @@ use crate::version::Hlc;
 
 const PURGE_PREFIX: &str = "storage.purge.";
 
-/// A slot's GC watermark for each phase; see the [module](self). No field exceeds the one before it, and none
-/// ever decreases.
+/// A slot's GC watermark, with one timestamp for each of the three phases described in the
+/// [module documentation](self). The timestamps never decrease, and `purged <= counted <= hidden` always
+/// holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GcWatermark {
     /// Keys that are dead at this timestamp are hidden from reads and omitted from Merkle trees.
@@ -101,18 +103,19 @@ impl GcWatermarks {
         self.0.load().get(usize::from(slot)).copied().unwrap_or_default()
     }
 
-    /// All watermarks, by slot; empty if there is none.
+    /// All watermarks, indexed by slot; empty if no slot has a watermark.
     pub(crate) fn all(&self) -> Arc<Vec<GcWatermark>> {
         self.0.load_full()
     }
 
-    /// Installs `merged`, the result of [`GcWatermarks::merged_with`].
+    /// Replaces the watermarks with `merged`, the result of [`GcWatermarks::merged_with`].
     pub(crate) fn install(&self, merged: Vec<GcWatermark>) {
         self.0.store(Arc::new(merged));
     }
 
-    /// Merges `raised` with the current watermarks, and adds the updates to `batch`. Returns the merged
-    /// watermarks and the slots whose `hidden` phase advanced, or `None` if nothing advanced.
+    /// Merges the new watermarks in `raised` with the current ones, and adds a metadata record to `batch` for
+    /// each watermark that advances. Returns the merged watermarks and the slots whose `hidden` timestamp
+    /// advanced, or `None` if nothing advanced.
     pub(crate) fn merged_with(
         &self,
         raised: &[(Slot, GcWatermark)],

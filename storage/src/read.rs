@@ -1,7 +1,8 @@
 //! Reads of a single key. A read assembles the key's record from the newest row of each cell.
 //!
-//! A *long* string, one of more than [`PART_BYTES`](crate::PART_BYTES), is not stored in its register row. It
-//! is split into *parts*, separate engine entries that follow the key's rows, and the read joins them again.
+//! A *long* string, one of more than [`PART_BYTES`](crate::PART_BYTES), is not stored in its register row.
+//! The string is split into *parts*, which are separate engine entries that follow the key's rows. A read
+//! concatenates the parts.
 
 pub(crate) mod large;
 pub(crate) mod miss_backoff;
@@ -21,9 +22,9 @@ use crate::version::Version;
 
 /// Maximum string length; no request can be longer.
 const STRING_BYTES_MAX: usize = u32::MAX as usize;
-/// Strings at least this long are read one at a time. Each reader gets its own copy, which the server can
-/// charge to its memory budget only once the read has returned. So concurrent reads could exceed the budget
-/// by far.
+/// Strings at least this long are read one at a time. Each reader gets its own copy of the string, and the
+/// server can charge that copy to its memory budget only after the read has returned. So concurrent reads of
+/// such strings could use far more memory than the budget allows.
 const EXCLUSIVE_READ_BYTES_MIN: usize = 16 << 20;
 const CELL_KIND_MISMATCH: &str = "a row's value does not match its cell type";
 
@@ -31,7 +32,8 @@ const CELL_KIND_MISMATCH: &str = "a row's value does not match its cell type";
 /// string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Strings {
-    /// No strings, except that of a key with counter cells, because the counter's value is computed from it.
+    /// No strings. As an exception, the string is returned if the key has counter cells, because the
+    /// counter's value is the integer in that string plus the sum of the cells.
     None,
     /// Strings that are stored inline in their row.
     Short,
@@ -80,16 +82,16 @@ pub(crate) fn read_key(
     Ok(Some(assembler))
 }
 
-/// The accumulated result of a walk over one key's rows. Sibling cells, counter cells and elements come
-/// first. The register row follows and completes the record, unless its string is stored in the parts after
-/// it.
+/// Assembles a record during a walk over one key's rows. On disk, sibling cells, counter cells and elements
+/// come first. The register row follows and normally completes the record. If the string is long, the record
+/// is complete only after its parts, which follow the register row.
 #[derive(Default)]
 pub(crate) struct RecordAssembler {
     cells: RecordBuilder<'static>,
     /// Number of sibling cells seen.
     sibling_cells: usize,
-    /// Number of elements seen, including tombstones. Excludes the elements that a scan of a large key
-    /// [chose to omit](large::ElementAction).
+    /// Number of elements seen, including tombstones. Excludes the elements that a scan of a large collection
+    /// [was told to omit](large::ElementAction).
     elements: usize,
     partial: Option<PartialString>,
     complete: Option<Record>,
@@ -165,7 +167,8 @@ impl RecordAssembler {
     fn add_part(&mut self, key: &RowKey<'_>, value: &RowValue<'_>) -> Result<Advance, StorageError> {
         let Some(partial) = &mut self.partial else { return Ok(Advance::NextKey) };
         if key.version > partial.version {
-            // This part belongs to a row that is not committed yet.
+            // Parts are written before their register row. This part belongs to a newer row that has not been
+            // committed yet.
             return Ok(Advance::Next);
         }
         if key.version == partial.version && key.part == Some(partial.next_part) {
@@ -201,7 +204,7 @@ impl RecordAssembler {
         self.elements
     }
 
-    /// Validates the result once the walk has passed the key.
+    /// Validates the result after the walk has visited the key's last entry.
     ///
     /// # Errors
     /// [`StorageError::Corrupt`] if a part was missing.
@@ -219,8 +222,8 @@ impl RecordAssembler {
 }
 
 impl PartialString {
-    /// Begins assembling `record`. Its encoding must end with a string of `length` bytes, which is still
-    /// missing.
+    /// Begins to assemble a record with a long string. `record` has everything except the string, whose
+    /// `length` bytes will be appended to the encoding as the parts are read.
     fn begin(record: &Record, version: Version, length: usize) -> Result<PartialString, StorageError> {
         let head = record.head();
         if length > STRING_BYTES_MAX {

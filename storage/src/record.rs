@@ -1,7 +1,8 @@
 //! Records: the newest row of every cell of one key, in one allocation.
 //!
-//! The row cache holds records, reads return them, and replicas exchange and merge them. A record stays
-//! encoded, so each of these uses costs one reference count update or one copy:
+//! The row cache holds records, reads return them, and replicas exchange and merge them. A record is kept in
+//! its encoded form even in memory, so passing it on costs only a reference count update or a single copy. In
+//! the following layout, the numbers after `flags` are bit values, and brackets enclose optional fields:
 //!
 //! ```text
 //! flags: u8 (1 register, 2 tombstone, 4 expiry, 8 siblings, 16 and 32 string encoding) | counters: u16
@@ -14,7 +15,8 @@
 //! because they are numerous and change individually.
 //!
 //! All integers are little-endian. A tombstone with an expiry is a *swept* row: its value has expired, and
-//! the expiry sweeper has freed it. Such a row keeps the version and the expiry of the original row.
+//! the expiry sweeper has removed the value to free its space. Such a row keeps the version and the expiry of
+//! the original row.
 
 use std::sync::{Arc, OnceLock};
 
@@ -43,8 +45,8 @@ const REGISTER: u8 = 1;
 const TOMBSTONE: u8 = 2;
 const EXPIRY: u8 = 4;
 const SIBLINGS: u8 = 8;
-/// The first byte of an encoded record with elements, whose format is described in `record/elements.rs`. It
-/// is never combined with other flags.
+/// The first byte of an encoded record with elements, whose format is described in `record/elements.rs`. This
+/// byte takes the place of the flags byte, and its bit is never combined with any flag.
 const ELEMENTS: u8 = 64;
 const ENCODING_SHIFT: u32 = 4;
 const HEADER_BYTES: usize = 3;
@@ -60,8 +62,8 @@ pub struct Record {
 }
 
 /// The elements of a record, with cached values that are derived from them. Besides the elements of a Redis
-/// collection, these can be pieces of a string: the *chunks* of a long string that was modified in place, or
-/// each actor's additions to a HyperLogLog.
+/// collection, the elements can be pieces of a string: the *chunks* of a long string that was modified in
+/// place, or each actor's additions to a HyperLogLog.
 #[derive(Default)]
 pub(crate) struct Collection {
     elements: Elements,
@@ -97,7 +99,7 @@ impl Collection {
     }
 }
 
-/// An allocation that contains a record from `start` on. The row cache stores the key before the record, so
+/// An encoded record, which occupies `bytes[start..]`. The row cache stores the key before the record, so
 /// that an entry needs only one allocation.
 #[derive(Clone)]
 struct SharedBytes {
@@ -160,12 +162,12 @@ impl<'a> Register<'a> {
         self.expiry.is_some() && self.value.is_none()
     }
 
-    /// Whether `other` wins the merge: it is newer, or it is the same row and still has the value that was
-    /// swept from `self`.
+    /// Whether `other` replaces `self` in a merge. It does if it is newer, or if both are the same row and
+    /// the expiry sweeper has freed the value in `self` but not in `other`.
     ///
     /// Preferring the value to its swept tombstone is deliberate. Readers see no difference, because the
-    /// value has expired. But if a wrong clock caused the row to be swept too early, merging it with the row
-    /// of a replica that still has the value restores the value.
+    /// value has expired. But if a wrong clock caused the row to be swept too early, this rule allows the
+    /// value to be restored from a replica that still has it.
     pub(crate) fn is_superseded_by(&self, other: &Register<'_>) -> bool {
         self.version < other.version
             || self.version == other.version && self.is_swept() && other.value.is_some()
@@ -180,11 +182,11 @@ pub struct CounterCell {
     pub version: Version,
     /// The register version that the sum is relative to.
     pub base: Version,
-    /// The sum of the actor's increments on that base.
+    /// The sum of the increments that the actor has applied on top of that register version.
     pub sum: i64,
 }
 
-/// The decoder's error for corrupt or hostile input.
+/// The error that [`Record::decode`] returns for corrupt or malicious input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed record")]
 pub struct MalformedRecord;
@@ -280,8 +282,8 @@ impl Record {
         Record { head: self.head, elements }
     }
 
-    /// Wraps the encoded record in `bytes[start..]` without validating it, so this crate must have encoded
-    /// it. Returns [`Record::ABSENT`] if that range is empty.
+    /// Creates a record from the encoding in `bytes[start..]`. The bytes are not validated, so they must have
+    /// been produced by this crate. Returns [`Record::ABSENT`] if that range is empty.
     pub(crate) fn from_shared(bytes: &Arc<[u8]>, start: usize) -> Record {
         if start >= bytes.len() {
             return Record::ABSENT;
@@ -364,17 +366,19 @@ impl Record {
         !self.has_counters() && !self.has_sibling_cells() && self.elements.is_none()
     }
 
-    /// The greatest version of any row in the record; [`Version::ZERO`] if absent.
+    /// The greatest version of any row in the record; [`Version::ZERO`] if the record has no rows.
     pub fn newest_version(&self) -> Version {
         let base = self.elements().map_or(self.base(), |elements| elements.newest().max(self.base()));
         let counters = self.counters().map(|cell| cell.version);
         counters.chain(self.all_sibling_cells().map(|cell| cell.version)).fold(base, Version::max)
     }
 
-    /// A 64-bit digest of the newest version of each cell. Replicas with equal digests return the same
-    /// record. Values are not hashed, because a version identifies its row. Counter cells whose base is older
-    /// than the register are excluded. They can never count again, and a replica's cached record may lack
-    /// them, because a write puts its register row in the row cache without reading the key's other cells.
+    /// A 64-bit digest of the newest version of each cell. If two replicas have the same digest for a key,
+    /// they have equivalent records. Values are not hashed, because a version identifies its row. Counter
+    /// cells whose base is older than the register are excluded. Such cells can never contribute to the value
+    /// again. Including them could also make the digests of replicas differ needlessly: a cached record may
+    /// lack these cells, because a write puts its register row in the row cache without reading the key's
+    /// other cells.
     pub fn digest(&self) -> u64 {
         let base = self.base();
         let digest = self
@@ -394,9 +398,9 @@ impl Record {
         }
     }
 
-    /// A 64-bit digest of the state that replicas must agree on: [`Record::digest`] plus the expiry, after
-    /// the rows that `flush_version` deletes have been dropped. `None` if no row remains, so that the key is
-    /// equivalent to an absent one.
+    /// A 64-bit digest of the state that replicas must agree on: [`Record::digest`] plus the expiry, computed
+    /// without the rows at or below `flush_version`, which `FLUSHDB` has deleted. Returns `None` if no row
+    /// remains, in which case the key is equivalent to an absent key.
     ///
     /// An expired value and its swept tombstone, which has the same version and expiry, have the same digest.
     /// Counter cells that the register has superseded do not affect the digest, and do not count as remaining
@@ -414,8 +418,8 @@ impl Record {
     }
 
     /// The union of two records of one key: the newest row of each cell. Commutative, associative and
-    /// idempotent. If one record has a row with its value and the other has the same row swept, the result
-    /// has the value.
+    /// idempotent. If both records have the same row, but its value has been swept in only one of them, the
+    /// result has the value.
     pub fn merge(&self, other: &Record) -> Record {
         if other.is_absent() || self == other {
             return self.clone();
@@ -498,7 +502,8 @@ fn version_at(bytes: &[u8], at: usize) -> Option<Version> {
     Some(Version { hlc: Hlc(u64_at(bytes, at)?), node: u64_at(bytes, at + 8)? })
 }
 
-/// One round of multiply-rotate mixing (the finalizer of murmur3, applied per word).
+/// Mixes `word` into the hash `state`, and returns the new state. The function is derived from the finalizer
+/// of murmur3.
 pub(crate) fn mix(state: u64, word: u64) -> u64 {
     let mut x = (state.rotate_left(23) ^ word).wrapping_mul(0xff51_afd7_ed55_8ccd);
     x ^= x >> 33;

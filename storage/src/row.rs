@@ -5,9 +5,9 @@ use crate::key::{KeyRef, repeated_name_bytes};
 use crate::siblings::SiblingSet;
 use crate::version::{UnixMillis, Version};
 
-/// A process can switch to a new actor ID without restarting, so that its later writes start new cells. It
-/// does so (*rotates* the ID) by adding this constant to its current ID. The lower 48 bits stay the same, and
-/// identify the process.
+/// A process can switch to a new actor ID without restarting, so that its later writes start new cells. This
+/// is called *rotating* the ID, and is done by adding this constant to the current ID. The lower 48 bits stay
+/// the same, and identify the process.
 pub const ACTOR_ROTATION: u64 = 1 << 48;
 
 /// Whether two actor IDs belong to one process: they differ by a multiple of [`ACTOR_ROTATION`].
@@ -20,12 +20,13 @@ pub fn is_same_process(actor: u64, other: u64) -> bool {
 pub enum Cell {
     /// The key's string value, or the tombstone that deletes the key.
     Register,
-    /// One actor's share of a PN-counter. Only that actor writes it.
+    /// One actor's share of a PN-counter. Only that actor writes this cell.
     Counter {
         /// The actor that owns the cell.
         actor: u64,
     },
-    /// The key's siblings as one actor knows them ([`crate::siblings`]). Only that actor writes it.
+    /// The key's siblings as far as one actor knows them ([`crate::siblings`]). Only that actor writes this
+    /// cell.
     Siblings {
         /// The actor that owns the cell.
         actor: u64,
@@ -33,8 +34,8 @@ pub enum Cell {
     /// An element of a collection.
     Element { id: ElementId },
     /// Not a real cell, but an *element patch*: a row that bundles updates of several elements, so that they
-    /// are sent between nodes and applied as one unit. A store unpacks it, and keeps each element in its own
-    /// cell.
+    /// are sent between nodes and applied as one unit. A store unpacks the patch, and keeps each element in
+    /// its own cell.
     Patch,
 }
 
@@ -42,14 +43,16 @@ pub enum Cell {
 /// [`StringEncoding`].
 pub const EMBSTR_BYTES_MAX: usize = 44;
 
-/// The encoding that Redis would use for a string, where it cannot be inferred from the bytes. Only
-/// `OBJECT ENCODING` uses it.
+/// The encoding that Redis would use for a string, in the cases in which the encoding cannot be inferred from
+/// the string's bytes. It affects only the reply to `OBJECT ENCODING`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum StringEncoding {
-    /// Not `int`, even if the string is an integer, because it is the result of `INCRBYFLOAT`.
+    /// The string is the result of `INCRBYFLOAT`. Redis reports such a string as `embstr` rather than `int`,
+    /// even if it is an integer.
     Text = 1,
-    /// `raw` even though it is short, because it was modified in place.
+    /// The string was modified in place, for example by `APPEND`. Redis reports such a string as `raw`, even
+    /// if it is short enough for `embstr`.
     Raw = 2,
 }
 
@@ -81,14 +84,14 @@ pub enum Body<'a> {
         /// The register version that the sum is relative to. The sum is ignored if the register has any other
         /// version.
         base: Version,
-        /// Sum of the actor's increments on that base, modulo 2^64.
+        /// The sum of the increments that the actor has applied on top of that register version, modulo 2^64.
         sum: i64,
     },
-    /// A sibling set on top of the register row of version `base` ([`Version::ZERO`] when there was none).
-    /// Only in a [`Cell::Siblings`].
+    /// A set of siblings that is based on the register row of version `base` ([`Version::ZERO`] when there
+    /// was none). Only in a [`Cell::Siblings`].
     Siblings {
-        /// The register version that the set is based on; at most the row's own version. A set on a newer
-        /// base supersedes it.
+        /// The register version that the set is based on; at most the row's own version. A set with a newer
+        /// base supersedes this set.
         base: Version,
         /// The encoded [`crate::siblings::SiblingSet`]. It reflects every write that the earlier rows of the
         /// same cell reflect.
@@ -102,7 +105,7 @@ impl<'a> Body<'a> {
         if let Body::Value(bytes) | Body::ValueWithEncoding(_, bytes) = self { Some(bytes) } else { None }
     }
 
-    /// A string body. `encoding` is kept only if the string is short.
+    /// A string body. `encoding` is kept only if the string has at most [`EMBSTR_BYTES_MAX`] bytes.
     pub fn string(bytes: &'a [u8], encoding: Option<StringEncoding>) -> Body<'a> {
         match encoding {
             Some(encoding) if bytes.len() <= EMBSTR_BYTES_MAX => Body::ValueWithEncoding(encoding, bytes),
@@ -111,7 +114,7 @@ impl<'a> Body<'a> {
     }
 }
 
-/// One immutable version of one cell, borrowing its bytes.
+/// One immutable version of one cell. A `Row` borrows the bytes of its key and its body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Row<'a> {
     /// The key the cell belongs to.
@@ -135,7 +138,8 @@ impl<'a> Row<'a> {
         })
     }
 
-    /// The [`repeated_name_bytes`] of a patch's element rows; 0 for other rows.
+    /// For a [`Cell::Patch`], the extra bytes that are written because each of its element rows repeats the
+    /// key name (see [`repeated_name_bytes`]); 0 for other rows.
     pub fn repeated_name_bytes(&self) -> usize {
         // Most key names are so short that the result is 0 for any number of rows, so the patch need not be
         // parsed.

@@ -1,8 +1,9 @@
 //! Range scans over the keys of the ring.
 //!
-//! Ranges are given in *position prefixes*: the top 32 bits of a key's ring position, with which its row keys
-//! begin. Several keys can have the same prefix. A scan returns its results in pages, and a page always ends
-//! between two prefixes, so that a prefix is enough to say where the next page begins.
+//! A *position prefix* is the top 32 bits of a key's ring position. On disk, each of the key's rows is stored
+//! under a *row key* that begins with this prefix. The bounds of a scan are position prefixes. Several keys
+//! can have the same prefix. A scan returns its results in pages, and all keys with the same prefix are on
+//! the same page, so a prefix is enough to say where the next page begins.
 
 use crate::elements::ElementKind;
 use crate::encode::{RowKey, decode_row_key, decode_row_value};
@@ -34,7 +35,8 @@ pub struct ScanPage {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LiveKey {
     pub name: Vec<u8>,
-    /// The [digest](Record::digest) of its record, [without elements](Projection::NO_ELEMENTS).
+    /// The [digest](Record::digest) of the key's record, computed
+    /// [without the elements](Projection::NO_ELEMENTS).
     pub digest: u64,
     pub expiry: Option<UnixMillis>,
     /// The collection type; `None` for a string.
@@ -44,7 +46,7 @@ pub struct LiveKey {
 /// One page of a scan that returns only live keys, without their values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeysPage {
-    /// The keys, ordered by position prefix, length and name.
+    /// The keys, ordered by position prefix, then by the length of the name, and then by the name itself.
     pub keys: Vec<LiveKey>,
     /// The position prefix of the next page; `None` at the end of the range.
     pub next: Option<u64>,
@@ -64,7 +66,7 @@ pub(crate) struct Limits {
 /// The range to scan, and the data to read for each key.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ScanSpec<'a> {
-    /// Only this database; all if `None`.
+    /// The database to scan; `None` to scan all databases.
     pub(crate) db: Option<u8>,
     /// First position prefix.
     pub(crate) from: u64,
@@ -80,15 +82,17 @@ pub(crate) struct ScanSpec<'a> {
 pub(crate) enum Detail<'a> {
     /// The whole record.
     Values,
-    /// The record without its string.
+    /// The record with all its rows and their versions, but with an empty string in place of its string
+    /// value.
     Versions,
     /// The digest and the effective expiry.
     Digest(&'a Visibility),
-    /// The effective expiry, and one element tombstone at or below this timestamp, if there is any. Ignores
-    /// flush versions.
+    /// The effective expiry and, if the key has any, one element tombstone whose timestamp is at most the
+    /// given one. This tells tombstone GC whether the key has something to remove. Rows that `FLUSHDB` has
+    /// deleted are not filtered out.
     Tombstone(&'a Visibility, Hlc),
-    /// Only the effective expiry. Like the memory, the time that this takes does not depend on the number of
-    /// elements.
+    /// Only the effective expiry. For a large collection, this is also fast, because the scan skips most of
+    /// the elements.
     Expiry(&'a Visibility),
 }
 
@@ -117,9 +121,9 @@ impl Detail<'_> {
     }
 }
 
-/// Scans one page of the range in `spec`. The page ends at the next change of prefix once `keys_max` keys (of
-/// any database, including deleted and expired keys) or `bytes_max` bytes have been scanned. At least one key
-/// is scanned, however low the limits are.
+/// Scans one page of the range in `spec`. Once `keys_max` keys or `bytes_max` bytes have been scanned, the
+/// page ends after the last key with the current prefix. All keys count toward `keys_max`, including deleted
+/// keys, expired keys and keys of other databases. At least one key is scanned, however low the limits are.
 pub(crate) fn page(
     engine: &dyn Engine,
     flush_versions: &FlushVersions,
@@ -133,7 +137,8 @@ pub(crate) fn page(
         if let Some((db, key, record)) = scanned_key.entry {
             let record = record.apply_flush_version(flush_versions.for_db(db));
             bytes += key.len() + record.bytes();
-            // Skip a key that the flush version removes entirely: it equals an absent key.
+            // Skip a key if `FLUSHDB` has deleted all its rows, because it is then equivalent to an absent
+            // key.
             if record != Record::ABSENT.apply_flush_version(flush_versions.for_db(db)) {
                 page.entries.push((db, key.to_vec(), record));
             }
@@ -143,8 +148,9 @@ pub(crate) fn page(
     Ok(page)
 }
 
-/// Appends to `page` the keys in the range of `spec` that are live at `now` and that `visibility` does not
-/// hide, until a limit is reached. Returns the limits for a further call that appends to the same page.
+/// Appends to `page` the keys in the range of `spec` that are live at `now`, until a limit is reached.
+/// `visibility` provides the flush versions and GC watermarks, which hide deleted keys. Returns what is left
+/// of `limits`, for use in a further call that appends to the same page.
 pub(crate) fn live_keys(
     engine: &dyn Engine,
     visibility: &Visibility,
@@ -174,12 +180,12 @@ pub(crate) fn live_keys(
     Ok(Limits { bytes, scanned, ..limits })
 }
 
-/// A key visited by [`for_each_key`]. Carries a record only if the key is in the requested database and
+/// A key visited by [`for_each_key`]. It includes a record only if the key is in the requested database and
 /// passes the `is_wanted` filter.
 pub(crate) struct ScannedKey<'a> {
     pub(crate) slot: Slot,
-    /// Database, key and record. The key is not a [`KeyRef`], because creating one hashes the key, and scans
-    /// visit many keys without needing their hashes.
+    /// Database, key and record. The key is not a [`KeyRef`], because creating one hashes the key, and most
+    /// scans do not need the hash.
     pub(crate) entry: Option<(u8, &'a [u8], Record)>,
     /// Number of the key's sibling cells on disk, including superseded ones that are not in its record.
     pub(crate) sibling_cells: usize,
@@ -189,13 +195,14 @@ pub(crate) struct ScannedKey<'a> {
     pub(crate) omitted_bytes: usize,
     /// Whether the key is a large collection, so that its record has only the requested [`Detail`].
     pub(crate) is_large: bool,
-    /// Number of keys scanned so far, wanted or not.
+    /// Number of keys scanned so far, including those that were filtered out.
     pub(crate) keys_scanned: usize,
 }
 
-/// Visits every key in the range of `spec`, with its record if `is_wanted` returns `true` for its database
-/// and name. Once `visit` returns `false`, stops at the end of the current prefix and returns the next
-/// prefix.
+/// Calls `visit` for every key in the range of `spec`. The key's record is read only if `is_wanted` returns
+/// `true` for the key's database and name. Once `visit` has returned `false`, the scan visits the remaining
+/// keys with the current prefix, and returns the prefix at which to continue. Returns `None` at the end of
+/// the range.
 pub(crate) fn for_each_key(
     engine: &dyn Engine,
     spec: ScanSpec<'_>,
@@ -273,8 +280,8 @@ impl Walker<'_> {
         }
     }
 
-    /// If the walk stopped at a large collection, reads it separately, and returns the row key at which to
-    /// resume.
+    /// If the walk has stopped at a large collection, reads that collection separately, and returns the row
+    /// key at which the walk resumes.
     fn read_large(&mut self, engine: &dyn Engine) -> Result<Option<Vec<u8>>, StorageError> {
         let detail = self.spec.detail;
         let is_over_limit = |assembler: &RecordAssembler| assembler.elements() > detail.elements_max();
@@ -304,7 +311,8 @@ impl Walker<'_> {
         });
     }
 
-    /// Visits the key whose rows just ended, if any.
+    /// Passes the current key, if there is one, to the `visit` callback. Called when the walk has left the
+    /// key's rows.
     fn leave_key(&mut self) -> Result<(), StorageError> {
         let Some(current) = self.current.as_mut() else { return Ok(()) };
         current.assembler.as_ref().map_or(Ok(()), RecordAssembler::check)?;

@@ -8,17 +8,19 @@
 //! Every write is a numbered *event* of one *actor*, and is identified by a *dot*: the pair of actor and
 //! event number. A *version vector* gives, for each actor, the number up to which all its events have been
 //! seen. The vector is said to *cover* the dots of those events. A sibling set consists of a version vector
-//! and the *siblings*: the values whose dots the vector covers and that have not been replaced. A client that
-//! writes with the context of its read (also a version vector) replaces exactly the values that it read. Two
-//! clients that write concurrently through one actor do not replace each other's values.
+//! and the *siblings*: the values whose dots the vector covers and that have not been replaced. A read
+//! returns the set's version vector as its causal *context*. A client that passes this context to a later
+//! write replaces exactly the values that it has read. Two clients that write concurrently do not replace
+//! each other's values, even if the same actor executes both writes.
 //!
 //! Differences from the papers:
 //! - Event numbers are timestamps, which have gaps, whereas the papers count 1, 2, 3. Nothing relies on
 //!   consecutive numbers: a vector that covers an actor's event *n* covers all its earlier events, because an
 //!   actor has seen all its own previous writes. Because of the gaps, a sibling's dot cannot be derived from
-//!   its position in the set, so each sibling stores its dot. That takes two bytes for an actor's newest
-//!   sibling. Timestamps also give siblings an order that all replicas agree on, and commands without a
-//!   context, such as `GET`, see the newest sibling.
+//!   its position in the set, so each sibling stores its dot. The dot is encoded relative to the version
+//!   vector, so it usually takes only two bytes for an actor's newest sibling. Timestamps also give siblings
+//!   an order that all replicas agree on, and commands without a context, such as `GET`, see the newest
+//!   sibling.
 //! - Siblings may expire. The expiry sweeper then frees the value. Such a *swept* sibling keeps its dot and
 //!   its expiry.
 //! - A value written without a context (by `SET`) is not in the set. It is an event of the reserved actor
@@ -30,16 +32,16 @@ use crate::version::UnixMillis;
 mod tests;
 mod wire;
 
-/// The actor of writes without a context. No node uses this actor ID.
+/// The reserved actor ID to which all writes without a context are attributed. No node uses this actor ID.
 pub const PLAIN: u64 = 0;
 
 /// Maximum number of actors in an encoded vector.
 pub const ACTORS_MAX: usize = 1_024;
 
-/// Maximum number of siblings in an encoded set. Writers stay far below it.
+/// Maximum number of siblings in an encoded set. The commands that write siblings enforce a much lower limit.
 pub const SIBLINGS_ENCODED_MAX: usize = 1_024;
 
-/// The decoder's error for a corrupt or hostile version vector or sibling set.
+/// The error for corrupt or malicious input when a version vector or sibling set is decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed sibling set")]
 pub struct MalformedSiblings;
@@ -47,15 +49,15 @@ pub struct MalformedSiblings;
 /// Identifies one write. Dots are ordered by event, so all replicas agree on which of two is newer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Dot {
-    /// A hybrid logical clock timestamp (see [`crate::Hlc`]), greater than every event of the key that the
-    /// actor had seen.
+    /// A hybrid logical clock timestamp (see [`crate::Hlc`]), greater than the event number of every write to
+    /// the key that the actor had seen.
     pub event: u64,
     /// The actor that made the write.
     pub actor: u64,
 }
 
-/// For each actor, the event up to which all its events have been seen. Holds pairs of actor and event, by
-/// ascending actor.
+/// For each actor, the event number up to which all the actor's events have been seen. Holds pairs of actor
+/// ID and event number, sorted by actor ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VersionVector(Vec<(u64, u64)>);
 
@@ -77,7 +79,7 @@ pub struct Sibling<'a> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SiblingSet<'a> {
     seen: VersionVector,
-    /// By ascending actor and event; every dot is covered by `seen`.
+    /// Sorted by actor ID and then by event number. The vector `seen` covers the dot of every sibling.
     siblings: Vec<Sibling<'a>>,
 }
 
@@ -104,7 +106,7 @@ impl VersionVector {
         self.0.len()
     }
 
-    /// Each actor with its last event, by ascending actor.
+    /// For each actor, the dot of the last event that has been seen, sorted by actor ID.
     pub fn iter(&self) -> impl Iterator<Item = Dot> + '_ {
         self.0.iter().map(|&(actor, event)| Dot { event, actor })
     }
@@ -128,12 +130,12 @@ impl VersionVector {
         other.iter().all(|dot| self.covers(dot))
     }
 
-    /// The greatest event of any actor, 0 if nothing was seen.
+    /// The greatest event number of any actor; 0 if the vector is empty.
     pub fn newest(&self) -> u64 {
         self.0.iter().map(|entry| entry.1).max().unwrap_or(0)
     }
 
-    /// Advances the vector to cover `dot`, and with it all earlier events of its actor.
+    /// Advances the vector to cover `dot`, and therefore all earlier events of the same actor.
     pub fn observe(&mut self, dot: Dot) {
         if dot.event == 0 {
             return;
@@ -166,7 +168,7 @@ impl<'a> SiblingSet<'a> {
         &self.seen
     }
 
-    /// The siblings, by ascending actor and event.
+    /// The siblings, sorted by actor ID and then by event number.
     pub fn siblings(&self) -> &[Sibling<'a>] {
         &self.siblings
     }
@@ -180,9 +182,9 @@ impl<'a> SiblingSet<'a> {
         self.find(dot).is_some()
     }
 
-    /// Merges two replicas' sets: a value stays if both hold it, or if one holds it and the other has not
-    /// seen it. Commutative, associative and idempotent. If only one of the sets has swept a sibling, the
-    /// result has the sibling's value.
+    /// Merges two replicas' sets: a value is kept if both sets hold it, or if one set holds it and the other
+    /// set's vector does not cover its dot. Commutative, associative and idempotent. If only one of the sets
+    /// has swept a sibling, the result has the sibling's value.
     pub fn join(&self, other: &SiblingSet<'a>) -> SiblingSet<'a> {
         let surviving = |sibling: &Sibling<'a>| match other.find(sibling.dot) {
             Some(theirs) if sibling.is_swept => Some(*theirs),
@@ -198,7 +200,8 @@ impl<'a> SiblingSet<'a> {
         SiblingSet { seen, siblings }
     }
 
-    /// Whether joining `other` would change nothing.
+    /// Whether this set already reflects every write in `other`, so that joining `other` into it would
+    /// neither add nor remove a sibling, nor advance its vector.
     pub fn descends_from(&self, other: &SiblingSet<'_>) -> bool {
         let has_replaced =
             |sibling: &Sibling<'_>| other.seen.covers(sibling.dot) && !other.contains(sibling.dot);
@@ -224,9 +227,9 @@ impl<'a> SiblingSet<'a> {
         self.siblings.retain(|sibling| keep(sibling));
     }
 
-    /// Frees the values that have expired at `now`. Their dots and expiries and the version vector are
-    /// unchanged, so sweeping affects neither the causal history nor any digest. Returns the number of bytes
-    /// freed, or `None` if there was no expired value to free.
+    /// Frees the values that have expired at `now`. The swept siblings keep their dots and expiries, and the
+    /// version vector is unchanged, so sweeping affects neither the causal history nor any digest. Returns
+    /// the number of bytes freed, or `None` if there was no expired value to free.
     pub(crate) fn sweep(&mut self, now: UnixMillis) -> Option<usize> {
         let mut freed = None;
         let is_due = |sibling: &&mut Sibling<'a>| !sibling.is_swept && !sibling.is_live(now);
@@ -247,7 +250,7 @@ impl<'a> SiblingSet<'a> {
         self.siblings.iter().filter(|sibling| sibling.is_swept).count()
     }
 
-    /// Adds a value. The vector must not already cover its dot.
+    /// Adds `sibling`, whose dot must not be covered by the set's version vector yet.
     pub fn put(&mut self, sibling: Sibling<'a>) {
         debug_assert!(!self.seen.covers(sibling.dot), "a dot must identify exactly one write");
         self.seen.observe(sibling.dot);
@@ -255,10 +258,11 @@ impl<'a> SiblingSet<'a> {
         self.siblings.insert(at, sibling);
     }
 
-    /// Removes from the version vector the actors that have no sibling, except `actor`. This is safe only if
-    /// the set is given a new base version, on which none of the removed actors can have written. Otherwise a
-    /// join with an older set could resurrect a replaced value, because the vector would no longer show that
-    /// the value has been seen.
+    /// Removes from the version vector every actor, other than `actor`, that has no sibling in the set. This
+    /// is safe only if the caller stores the set with a new base version that none of the removed actors can
+    /// have used, because sets with different bases are never joined. Otherwise a join with an older set
+    /// could resurrect a replaced value, because the vector would no longer show that the value has been
+    /// seen.
     pub fn prune_other_actors(&mut self, actor: u64) {
         let siblings = &self.siblings;
         self.seen.retain(|seen| seen == actor || siblings.iter().any(|sibling| sibling.dot.actor == seen));

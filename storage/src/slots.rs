@@ -14,12 +14,12 @@ const ENCODED_BYTES: usize = WORDS * size_of::<u64>();
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SlotRun {
     pub first: Slot,
-    /// The last slot; not below the first.
+    /// The last slot, which is at least `first`.
     pub last: Slot,
 }
 
 impl SlotRun {
-    /// The slots that `range` overlaps; `None` if it is empty or extends past the ring.
+    /// The slots that `range` overlaps; `None` if `range` is empty or extends past the end of the ring.
     pub fn overlapping(range: PrefixRange) -> Option<SlotRun> {
         if range.from >= range.end || range.end > u64::from(SLOTS) * PREFIXES_PER_SLOT {
             return None;
@@ -152,8 +152,8 @@ impl SlotSet {
         std::iter::successors(self.find(first, true), |&slot| self.find(slot + 1, true))
     }
 
-    /// The first slot from `first` on that is in the set if `is_member` is true, or that is not in the set if
-    /// it is false.
+    /// Searches from the slot `first` on. Returns the first slot that is in the set if `is_member` is `true`,
+    /// and the first slot that is not in the set if `is_member` is `false`.
     #[inline]
     fn find(&self, first: Slot, is_member: bool) -> Option<Slot> {
         let flip = if is_member { 0 } else { u64::MAX };
@@ -166,7 +166,7 @@ impl SlotSet {
         Slot::try_from(index * 64 + word.trailing_zeros() as usize).ok()
     }
 
-    /// The maximal contiguous ranges, ascending.
+    /// The set as a list of runs in ascending order. Each run is as long as possible.
     pub fn runs(&self) -> Vec<SlotRun> {
         let run_from = |from: Slot| {
             let first = self.find(from, true)?;

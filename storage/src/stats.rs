@@ -12,7 +12,7 @@ pub struct EngineStats {
     /// Total size of the table (SST) files that are in use.
     pub table_bytes: u64,
     pub block_cache_bytes: u64,
-    /// Bytes of indexes and filters outside the block cache.
+    /// Memory that the indexes and filters of table files use outside the block cache.
     pub table_readers_bytes: u64,
     /// Number of table files at each level of the LSM tree, beginning with level 0.
     pub files_at_level: Vec<u64>,
@@ -31,8 +31,8 @@ pub struct EngineStats {
 /// Statistics on disk corruption (checksum mismatches).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CorruptionStats {
-    /// Number of reads and writes that failed because of corruption, whether the operation itself or a
-    /// compaction found it.
+    /// Number of reads and writes that failed because of corruption, regardless of whether the operation
+    /// itself or an earlier compaction detected the corruption.
     pub errors: u64,
     /// Whether the store needs to be [salvaged](crate::Store::salvage).
     pub needs_salvage: bool,

@@ -74,7 +74,7 @@ pub struct Store {
     fsync: FsyncPolicy,
     /// The error that made the store reject all writes, if there was one.
     poison: OnceLock<String>,
-    /// A persisted upper bound on the timestamps of all rows. A commit of a newer row raises it first.
+    /// A persisted upper bound on the timestamps of all rows. It is raised before a newer row is written.
     clock_mark: AtomicU64,
     /// Serializes updates of the flush versions, GC watermarks and clock mark. Commits may need this lock, so
     /// it is never held across a disk read or a sync.
@@ -82,13 +82,13 @@ pub struct Store {
     key_counts: KeyCounts,
     /// Number of keys that recounts (see [`count`]) have added to the row cache's Bloom filter since startup.
     keys_in_filter: AtomicUsize,
-    /// The highest timestamp of any row, or slightly more.
+    /// The highest timestamp of any row. After a restart, it starts at the slightly higher clock mark.
     newest: AtomicU64,
     bounds: TimestampBounds,
     changes: ChangeLog,
     /// Rows of this node's own counter and sibling cells that a full disk rejected. They are written later.
     rejected_rows: Mutex<Batch>,
-    /// Callers' metadata records that were rejected by a full disk, by name.
+    /// The callers' metadata records that a full disk rejected, by name. They too are written later.
     pending_meta: Mutex<BTreeMap<String, Vec<u8>>>,
     hints: HintIndex,
     tree: MerkleTrees,
@@ -96,18 +96,18 @@ pub struct Store {
     space: SpaceMonitor,
     access_stats: AccessStats,
     /// Held while a salvaged copy replaces the database, so that no Merkle tree or key count mixes data from
-    /// both.
+    /// the old and the new database.
     salvage_lock: RwLock<()>,
     commits: AtomicU64,
     rows_committed: AtomicU64,
-    /// A collection with more elements than this is *large*: only some kinds of read wait for it to load.
+    /// A collection with more elements than this is *large*: most reads do not wait for it to load.
     large_collection_threshold: usize,
     /// The hashes of keys known to be large, uncached collections, so that reads need not scan them again. If
     /// a collection did not fit in the cache, the value is the version of its register at that time.
     large_keys: Mutex<HashMap<u64, Option<Version>>>,
     /// Held while a large collection is loaded.
     load_lock: Mutex<()>,
-    /// Held while a string of 16 MiB or more is assembled from its parts, to limit memory use.
+    /// Held while a string of 16 MiB or more is assembled from its 1 MiB pieces, to limit memory use.
     assembly_lock: Mutex<()>,
     miss_backoff: MissBackoff,
 }
@@ -200,7 +200,7 @@ impl Store {
         Ok(store)
     }
 
-    /// Creates an empty batch. Reuse it: [`Store::commit`] clears it.
+    /// Creates an empty batch. A batch can be reused, because [`Store::commit`] clears it.
     pub fn batch(&self) -> Batch {
         Batch::default()
     }
@@ -223,29 +223,29 @@ impl Store {
         self.bounds.latest_write(key.hash64()) >= version.hlc
     }
 
-    /// Registers a read-modify-write (RMW) of `key` with `version`, before its read. From then on,
-    /// [`Store::may_have_newer_rmw`] is true for older rows. Returns whether `version` is newer than every
-    /// RMW of the key with an [unknown outcome](Store::record_unknown_outcome).
+    /// Registers a read-modify-write (RMW) of `key` with `version`. Call it before the RMW reads the key.
+    /// [`Store::may_have_newer_rmw`] is then true for older rows. Returns whether `version` is newer than
+    /// every RMW of the key with an [unknown outcome](Store::record_unknown_outcome).
     pub fn begin_rmw(&self, key: KeyRef<'_>, version: Version) -> bool {
         let hash = key.hash64();
         self.bounds.begin_rmw(hash, version.hlc);
         self.bounds.unknown_outcomes(hash) < version.hlc
     }
 
-    /// Records that an RMW of `key` with `version` was abandoned, although other nodes may have its row. A
-    /// later RMW that has not seen that row must get a newer version.
+    /// Records that an RMW of `key` with `version` has an unknown outcome: it was abandoned, but other nodes
+    /// may have stored its row. A later RMW that has not seen that row must get a newer version.
     pub fn record_unknown_outcome(&self, key: KeyRef<'_>, version: Version) {
         self.bounds.record_unknown_outcome(key.hash64(), version.hlc);
     }
 
     /// Whether the key with `hash` may have an RMW at least as new as `hlc`, the timestamp of a row that was
-    /// just committed. Such an RMW may have missed the row.
+    /// just committed. Such an RMW may have read the key before that row was visible.
     pub fn may_have_newer_rmw(&self, hash: u64, hlc: Hlc) -> bool {
         self.bounds.latest_rmw(hash) >= hlc
     }
 
-    /// Records a primary failover for the key with `hash`: another node has taken over, from the original
-    /// primary, the RMWs that were requested up to `requested_at`.
+    /// Records a primary failover for the key with `hash`: a new primary has taken over the RMWs that were
+    /// requested up to `requested_at`.
     pub fn record_failover(&self, hash: u64, requested_at: Hlc) {
         self.bounds.record_failover(hash, requested_at);
     }
@@ -256,9 +256,9 @@ impl Store {
         self.bounds.failed_over_until(hash) >= requested_at
     }
 
-    /// The keys in the change log from sequence number `from` on (numbers are local to this process). Their
-    /// writes are visible to reads. Commits append to the log, under a lock, only for a while after each
-    /// call.
+    /// Polls the *change log*, an in-memory list of recently changed keys, for the entries from sequence
+    /// number `from` on. These changes are already visible to reads. Appending to the log takes a lock, so
+    /// commits do it only while the log is polled regularly.
     pub fn changes_since(&self, from: u64) -> KeyChanges {
         self.changes.since(from)
     }
@@ -268,7 +268,8 @@ impl Store {
         self.changes.is_polled()
     }
 
-    /// Reports in the change log that `key` has expired. No commit does so, because expiring writes no row.
+    /// Adds the expired `key` to the change log. Commits cannot do this: no row is written when a key
+    /// expires.
     pub fn record_expired(&self, key: KeyRef<'_>) {
         self.changes.add(iter::once(KeyChange { db: key.db, key: key.key.to_vec(), version: Version::ZERO }));
     }
@@ -279,7 +280,7 @@ impl Store {
         self.cache.prefetch(hashes);
     }
 
-    /// Reads the newest row of each cell that the [projection](Projection) of `key` selects. May block.
+    /// Reads the record of `key`, or the subset of it that `key.projection` selects. May block.
     pub fn read(&self, key: KeyRef<'_>) -> Result<Record, StorageError> {
         match self.read_unless_large(key, true)? {
             Some(record) => Ok(record),
@@ -288,8 +289,8 @@ impl Store {
     }
 
     /// Like [`Store::read`], but omits a long string's value unless `with_string` is set. Returns `None` for
-    /// a large collection (one with very many elements) that is not in the row cache, unless the projection
-    /// names only some of its elements.
+    /// a large collection (one with very many elements) that is not in the row cache, unless `key.projection`
+    /// selects only some of its elements.
     pub fn read_unless_large(
         &self,
         key: KeyRef<'_>,
@@ -330,7 +331,7 @@ impl Store {
                 let flush_version = self.flush_versions.for_db(key.db);
                 let found = self.open_large(key)?.projection(ids)?;
                 if found.is_string_omitted() {
-                    // The result lacks a long string, which repair may have to send to other replicas.
+                    // `found` omits the key's long string. Read it too: repair may have to send it.
                     return Ok(Some(
                         self.read(key.with_projection(Projection::Whole))?.project(key.projection),
                     ));
@@ -366,7 +367,7 @@ impl Store {
         Ok(Some(self.apply_visibility(key, record)))
     }
 
-    /// Fails if `from..end` overlaps an incomplete slot. Call it after reading that range.
+    /// Fails if the prefixes `from..end` overlap an incomplete slot. Call it after reading that range.
     fn check_complete(&self, from: u64, end: u64) -> Result<(), StorageError> {
         let run = SlotRun::overlapping(PrefixRange { from, end });
         self.incomplete.check(run.into_iter().flat_map(SlotRun::iter))
@@ -481,7 +482,7 @@ impl Store {
         self.sync()
     }
 
-    /// Writes and applies the flush versions, without syncing. Returns whether any advanced.
+    /// Writes and applies the flush versions, without syncing. Returns whether any of them has advanced.
     fn put_flush_versions(&self, flush_versions: &[Version]) -> Result<bool, StorageError> {
         let _exclusive = self.meta_lock.lock();
         let Some(merged) = self.flush_versions.merged_with(flush_versions) else { return Ok(false) };
@@ -499,8 +500,8 @@ impl Store {
     ///
     /// # Errors
     /// [`StorageError::Poisoned`] if the sync failed; the store then accepts no more writes.
-    /// [`StorageError::Full`] if the disk is full; once space is available, the engine rewrites everything
-    /// that may be missing.
+    /// [`StorageError::Full`] if the disk is full; once space is available, the engine rewrites all commits
+    /// that may not have reached the disk.
     pub fn sync(&self) -> Result<(), StorageError> {
         self.check_poison()?;
         self.engine.sync().map_err(|error| self.handle_write_error(&error))
@@ -512,7 +513,7 @@ impl Store {
     pub fn maintain(&self, reserve: u64) {
         self.engine.release_idle();
         let disk = self.space.update(self.engine.space(), Some(reserve));
-        // Resume writes even if less than `reserve` is free, because only deletions can free more space.
+        // Resume writes even if less than `reserve` is free, because deleting keys requires writes.
         let has_rejected_writes = self.space.is_out_of_space() || self.has_rejected_rows();
         if has_rejected_writes && disk.has_space_to_reopen() && self.resume_writes().is_ok() {
             self.space.set_out_of_space(false);
@@ -524,8 +525,8 @@ impl Store {
         self.space.stats()
     }
 
-    /// Whether callers should stop writing values, because the disk is nearly full. This is only advice:
-    /// writes that are in flight, deletions and metadata records succeed as long as any space is left.
+    /// Whether callers should stop writing values, because the disk is nearly full. This is only advice: the
+    /// store accepts writes, such as deletions, metadata and those in flight, as long as any space is left.
     pub fn is_full(&self) -> bool {
         self.space.is_full()
     }

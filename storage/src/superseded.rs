@@ -13,11 +13,12 @@ use crate::version::Version;
 /// The first row of each cell is kept, because it is the cell's newest row in this compaction. A file outside
 /// this compaction may hold an even newer row, in which case a later compaction that includes both rows drops
 /// the older one. So the newest row of a cell is never dropped as superseded, even if it is a tombstone. A
-/// row at or below its database's flush version can always be dropped, because every read substitutes a
-/// tombstone of that version.
+/// row at or below its database's flush version can always be dropped, because every read treats such a row
+/// as deleted by a tombstone that has the flush version.
 ///
-/// A list or stream element is dropped if a [trim watermark](crate::elements) covers it; watermarks sort
-/// before the elements. The watermark then also covers the older rows with the same element ID.
+/// A list or stream element is dropped if a [trim watermark](crate::elements) covers it. Watermarks sort
+/// before the elements, so the filter sees them first. Dropping the element cannot expose an older row with
+/// the same element ID, because the watermark covers that row too.
 ///
 /// A string of more than 1 MiB is stored in *parts*, which sort after the register rows of their key. A part
 /// is dropped if the compaction has seen a register row of its key that is newer than the part. The rule for
@@ -30,8 +31,9 @@ pub(crate) struct SupersededFilter {
     cell_prefix: Vec<u8>,
     /// The version of the current key's newest register row.
     register: Option<Version>,
-    /// The most recent key that has trim watermarks, and its watermarks.
+    /// The last key for which this compaction has seen trim watermarks.
     watermarks_key: Vec<u8>,
+    /// The trim watermarks of `watermarks_key`.
     watermarks: Elements,
 }
 
@@ -209,7 +211,7 @@ mod tests {
             filter.should_drop(&element(entry(3, 0), 3), b"")
                 && filter.should_drop(&element(entry(5, 0), 9), b"")
         );
-        assert!(!filter.should_drop(&element(entry(4, 0), 3), b""), "the watermark retains this entry");
+        assert!(!filter.should_drop(&element(entry(4, 0), 3), b""), "the trim lists this entry as retained");
         assert!(!filter.should_drop(&element(entry(5, 1), 3), b""), "another primary added this entry");
         assert!(!filter.should_drop(&element(entry(6, 0), 3), b""));
     }

@@ -1,25 +1,26 @@
-//! In-memory upper bounds on per-key timestamps, available without a read:
+//! In-memory upper bounds on four timestamps of each key, which are available without reading the key:
 //!
-//! - the key's latest string write, which a later write must supersede;
+//! - the key's latest string write, which the version of a later write must exceed;
 //! - its latest read-modify-write (RMW), which may not be stored yet;
-//! - its latest RMW with an unknown outcome (rare);
-//! - the request time up to which another node has taken over its RMWs in a primary failover (rare).
+//! - its latest RMW with an unknown outcome, whose row other replicas may or may not have (rare);
+//! - its latest failover: a new primary has taken over the RMWs that were requested up to that time (rare).
 
 use std::sync::atomic::{AtomicU64, Ordering, fence};
 
 use crate::version::Hlc;
 
-/// Log2 of the number of buckets into which keys are hashed. The buckets take 1 MiB in total. With this many,
-/// only about 2 in 100,000 writes seem outdated merely because another key in their bucket has a write that
-/// is a millisecond newer.
+/// Log2 of the number of buckets into which keys are hashed. The buckets take 1 MiB in total. A write can
+/// wrongly appear outdated if another key in its bucket has a write that is slightly newer, by about a
+/// millisecond. With this many buckets, that happens to only about 2 in 100,000 writes.
 const BUCKET_INDEX_BITS: u32 = 16;
 
-/// Number of buckets for rare events: few enough to stay in the CPU cache.
+/// Number of buckets for the rare events (failovers and unknown outcomes): few enough to stay in the CPU
+/// cache.
 const RARE_BUCKETS: usize = 1 << u8::BITS;
 
 /// The highest timestamp of any register row and of any RMW, per bucket of keys. A bound is never too low for
-/// a key. It can be too high if another key in the bucket is newer, and after a restart, when only the
-/// store-wide maximum is known.
+/// a key. It can be too high if another key in the bucket has a higher timestamp, and after a restart, when
+/// only the store-wide maximum is known.
 #[derive(Debug)]
 pub(crate) struct TimestampBounds {
     /// The store-wide upper bound on timestamps at startup. No bound is lower than this.
@@ -87,7 +88,8 @@ impl TimestampBounds {
 
     /// Records that an RMW with timestamp `hlc` begins on the key with `hash`. For any concurrent commit,
     /// either the RMW's read sees the row, or the commit sees the RMW through
-    /// [`TimestampBounds::latest_rmw`]: both sides execute a full fence between their write and their read.
+    /// [`TimestampBounds::latest_rmw`]: both sides execute a full memory fence between their write and their
+    /// read.
     pub(crate) fn begin_rmw(&self, hash: u64, hlc: Hlc) {
         if let Some(bucket) = self.bucket(hash) {
             bucket.latest_rmw.fetch_max(hlc.0, Ordering::SeqCst);
@@ -111,8 +113,8 @@ impl TimestampBounds {
         self.initial.max(self.failovers.newest(hash))
     }
 
-    /// Records an RMW with an unknown outcome: other replicas may have or may still receive its row, with
-    /// timestamp `hlc`.
+    /// Records an RMW with an unknown outcome: its row has the timestamp `hlc`, and other replicas may have
+    /// stored that row or may still receive it.
     pub(crate) fn record_unknown_outcome(&self, hash: u64, hlc: Hlc) {
         self.unknown_outcomes.raise(hash, hlc);
     }

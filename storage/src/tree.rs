@@ -1,13 +1,13 @@
 //! Merkle trees over ring positions, for anti-entropy (Dynamo, section 4.7).
 //!
-//! The digest of a range is the wrapping *sum* of one 64-bit hash per key, which covers the key and its state
-//! ([`Record::state_digest`](crate::Record::state_digest): the newest version of each cell, and the expiry).
-//! Values are not hashed, because a version identifies its row.
+//! The digest of a range is the wrapping *sum* of one 64-bit hash per key. That hash covers the key and its
+//! state ([`Record::state_digest`](crate::Record::state_digest): the newest version of each cell, and the
+//! expiry). Values are not hashed, because a version identifies its row.
 //!
 //! In a classic Merkle tree a parent is the hash of its children; here it is their sum. So replicas can
 //! compare any range at any granularity, whatever the depth of their trees, and a leaf can be rehashed on its
-//! own. Sums detect differences equally well unless an attacker crafts hashes, and only cluster nodes assign
-//! versions.
+//! own. A sum detects differences as well as a hash does, unless an attacker chooses inputs whose hashes
+//! cancel out. Clients cannot do that, because the inputs include versions, which only cluster nodes assign.
 //!
 //! Each slot has its own leaves ([`leaves`]) in a column family. Their sum, the root, is also kept in memory.
 //! A *segment* is a sixteenth of a slot. Commits mark the segments that they change as dirty ([`marks`]), and
@@ -16,8 +16,9 @@
 //! sessions.
 //!
 //! A slot is *stale* if it must be rehashed entirely, because its dirty marks do not show what is out of
-//! date: part of its tree is corrupt, or a flush version or GC watermark has advanced and hides keys. The set
-//! of stale slots is a metadata record, and every segment of a stale slot counts as dirty.
+//! date: part of its tree is corrupt, or a flush version or GC watermark has advanced and now hides keys that
+//! the tree includes. The set of stale slots is a metadata record, and every segment of a stale slot counts
+//! as dirty.
 //!
 //! ```text
 //! "storage.tree" = version u8 | [2,048 bytes: one bit per stale slot, lowest first]     in the meta family
@@ -76,7 +77,8 @@ impl PrefixRange {
         self.from >= self.end.min(PREFIX_END)
     }
 
-    /// The slots that overlap the range, each with the overlap as offsets from the slot's first prefix.
+    /// The slots that overlap the range. Each item is a slot, followed by the start and the end of the
+    /// overlap, as offsets from the slot's first prefix.
     pub(crate) fn slots(self) -> impl Iterator<Item = (Slot, u32, u32)> {
         let end = self.end.min(PREFIX_END);
         let slots =
@@ -115,18 +117,19 @@ impl Sum for RangeDigest {
     }
 }
 
-/// The state of one key that anti-entropy compares.
+/// A summary of one key's record. Anti-entropy compares these summaries to find the keys that differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyState {
     /// [`KeyRef::hash64`](crate::KeyRef::hash64) of the key.
     pub hash: u64,
-    /// [`Record::state_digest`](crate::Record::state_digest) of its record.
+    /// [`Record::state_digest`](crate::Record::state_digest) of the key's record.
     pub digest: u64,
-    /// The greatest version in its record.
+    /// The greatest version in the key's record.
     pub newest: Version,
     /// Whether the key has a value, even an expired one. False for a deleted key.
     pub is_live: bool,
-    /// Whether the key's elements are so numerous or long that only the differing ones should be sent.
+    /// Whether the key has so many or such long elements that anti-entropy should send only the elements that
+    /// differ, instead of the whole record.
     pub is_large: bool,
 }
 
@@ -256,7 +259,7 @@ impl MerkleTrees {
     }
 
     /// Begins a commit of `batch`. Adds a dirty mark for each segment that it changes, unless an earlier
-    /// commit has already written one.
+    /// commit has already marked that segment.
     pub(crate) fn begin(&self, batch: &mut Batch) -> PendingMarks<'_> {
         let guard = self.marks.enter();
         let mut new_segments: Vec<u32> =
@@ -299,8 +302,8 @@ impl MerkleTrees {
         (0..SLOTS).zip(roots.iter()).filter(|(_, root)| root.digest.keys > 0).map(|(slot, _)| slot).collect()
     }
 
-    /// Adds `slots` to the stale set, which `write` persists together with the rest of `batch`. On return,
-    /// their segments are marked dirty.
+    /// Adds `slots` to the set of stale slots. The updated set is added to `batch`, and `write` is called to
+    /// persist that batch. On return, all segments of `slots` are marked dirty.
     pub(crate) fn make_stale(
         &self,
         slots: &[Slot],
@@ -346,7 +349,7 @@ impl MerkleTrees {
     }
 }
 
-/// A commit whose dirty marks are in its batch.
+/// The dirty marks that a commit has added to its batch, but has not yet confirmed as written.
 pub(crate) struct PendingMarks<'a> {
     guard: CommitGuard<'a>,
     new_segments: Vec<u32>,

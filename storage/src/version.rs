@@ -10,7 +10,7 @@ impl Hlc {
     /// The smallest clock value, below every assigned timestamp.
     pub const ZERO: Hlc = Hlc(0);
 
-    /// The first clock value of millisecond `ms` (`ms` is limited to 2^48 - 1).
+    /// The first clock value of millisecond `ms` (`ms` is capped at 2^48 - 1).
     pub const fn from_millis(ms: u64) -> Hlc {
         const MILLIS_MAX: u64 = (1 << 48) - 1;
         let clamped = if ms > MILLIS_MAX { MILLIS_MAX } else { ms };
@@ -26,7 +26,7 @@ impl Hlc {
 /// When and where a row was written: its coordinator's timestamp, then the coordinator's node ID.
 ///
 /// Versions are compared the same way on every node, so every replica picks the same newest row.
-/// Two rows of equal version are the same row.
+/// Two rows of a cell that have the same version are identical.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Version {
     /// The coordinator's hybrid logical clock at the time of the write.

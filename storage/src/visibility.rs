@@ -1,5 +1,5 @@
-//! Row visibility: hides the rows at or below the database's flush version, and the rows of keys that are
-//! *dead* at the slot's GC watermark: they were deleted or had expired by then.
+//! Row visibility: hides the rows at or below the database's flush version, and the rows of dead keys. A key
+//! is *dead* if it was deleted or had expired by the time of its slot's GC watermark.
 
 use std::sync::Arc;
 
@@ -40,9 +40,9 @@ impl Visibility {
         }
     }
 
-    /// The *effective expiry* of the key that has `record`, in `slot` of database `db`: the time from which
-    /// the key no longer exists for reads, taking all its rows, the flush version and the GC watermark into
-    /// account.
+    /// The *effective expiry* of a key: the time from which reads no longer find the key. It takes into
+    /// account all rows of the key's `record`, the flush version of database `db`, and the GC watermark of
+    /// `slot`.
     pub(crate) fn effective_expiry(&self, slot: Slot, db: u8, record: Record) -> EffectiveExpiry {
         self.apply_gc_watermark(slot, record).effective_expiry(self.flush_version(db))
     }

@@ -48,8 +48,8 @@ fn value(number: u64, round: u64) -> Vec<u8> {
     (0..60).map(|at| (number * 31 + round * 7 + at * at * 13) as u8 ^ (number >> (at % 13)) as u8).collect()
 }
 
-/// Writes the keys with the given `numbers`. `round` numbers the rounds of writes in a test, and serves as
-/// the timestamp of the rows.
+/// Writes the keys with the given `numbers`. A test may overwrite its keys several times, in *rounds* 1, 2
+/// and so on. `round` serves as the timestamp of the rows, and also determines their values.
 fn put(store: &Store, numbers: impl Iterator<Item = u64>, round: u64) {
     let rows: Vec<(Vec<u8>, Vec<u8>)> = numbers.map(|number| (key(number), value(number, round))).collect();
     for rows in rows.chunks(100) {
@@ -67,13 +67,13 @@ fn tables(dir: &Path) -> Vec<PathBuf> {
     tables
 }
 
-/// Whether the file holds rows, as opposed to another column family. It recognizes such a file by the key
-/// names in it.
+/// Whether the SST file `table` belongs to the column family that holds the rows. Such a file is recognized
+/// by the key names that it contains.
 fn has_rows(table: &Path) -> bool {
     std::fs::read(table).unwrap().windows(4).any(|bytes| bytes == b"key:")
 }
 
-/// Corrupts every block.
+/// Corrupts every block of the SST file `table`.
 fn destroy(table: &Path) {
     (0..table.metadata().unwrap().len() / 4_000).for_each(|block| flip_bit(table, block * 4_000));
 }
@@ -103,7 +103,8 @@ fn unreadable_keys(all: &BTreeMap<u64, Result<Option<u64>, StorageError>>) -> Ve
     all.iter().filter(|(_, found)| found.is_err()).map(|(number, _)| *number).collect()
 }
 
-/// Simulates anti-entropy: stores all rows again and clears the repair marks.
+/// Simulates anti-entropy: stores all rows again, and clears the *repair marks*, the notes that a slot needs
+/// anti-entropy.
 fn repair(store: &Store, newest_round: impl Fn(u64) -> u64) {
     for number in 0..KEYS {
         let (key, value) = (key(number), value(number, newest_round(number)));
@@ -121,6 +122,7 @@ fn check_repaired(store: &Store, newest_round: impl Fn(u64) -> u64) {
     assert_eq!(store.range_digests(&slots).unwrap(), recomputed(store).range_digests(&slots).unwrap());
 }
 
+/// The level of RocksDB's LSM tree that holds a test's rows: level 0, or the last level after a compaction.
 #[derive(Clone, Copy, PartialEq)]
 enum Level {
     First,
@@ -151,6 +153,7 @@ fn copy_dir(dir: &Path) -> TempDir {
     copy
 }
 
+/// The *key filter* is the row cache's Bloom filter of all keys. A scan of all keys builds it after startup.
 #[test]
 fn a_store_with_a_corrupt_first_block_opens_and_rebuilds_its_key_filter_after_salvage() {
     let dir = tempfile::tempdir().unwrap();
@@ -274,9 +277,10 @@ fn writes_during_salvage_are_preserved() {
     check_repaired(&open(dir.path()), |_| last);
 }
 
-/// Half of the rows are overwritten, in a file that is then lost entirely.
+/// Half of the keys are overwritten, and the file that holds their new rows is then lost entirely. The older
+/// rows survive in another file.
 #[test]
-fn salvage_without_replicas_keeps_older_rows_from_intact_files() {
+fn older_rows_become_readable_after_salvage_only_if_there_are_no_other_replicas() {
     for has_replicas in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let store = populated_store(dir.path(), Level::Last);
@@ -309,8 +313,8 @@ fn salvage_without_replicas_keeps_older_rows_from_intact_files() {
 }
 
 /// Salvage rebuilds the data that is derived from rows: the expiry index and the Merkle trees. Metadata
-/// records and hints cannot be recovered, so the operation that hits the corruption fails with the file's
-/// name, and the file is kept.
+/// records and hints cannot be recovered, so the operation that hits the corruption fails with an error that
+/// names the corrupt file, and the file is kept.
 #[test]
 fn corruption_in_other_column_families_is_salvaged_or_reported_with_the_file_name() {
     let dir = tempfile::tempdir().unwrap();
@@ -439,8 +443,10 @@ proptest! {
     }
 }
 
+/// RocksDB's `MANIFEST` file is a log of records. Each record has a header of 7 bytes, in which bytes 4 and 5
+/// hold the length of the record's data.
 #[test]
-fn a_wrong_manifest_record_length_is_corruption_but_a_torn_tail_is_not() {
+fn a_wrong_record_length_in_the_manifest_is_corruption_but_a_truncated_last_record_is_not() {
     let dir = TempDir::new().unwrap();
     drop(populated_store(dir.path(), Level::Last));
     let path = dir.path().join(std::fs::read_to_string(dir.path().join("CURRENT")).unwrap().trim());

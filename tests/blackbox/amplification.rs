@@ -1,9 +1,10 @@
-//! Memory amplification: a small request cannot make a node allocate gigabytes. The request is either served
-//! in bounded memory, or rejected before it writes anything (`docs/limits.md`). In this file, "the budget" is
-//! the memory budget that all requests on a node share.
+//! Tests of the protection against *memory amplification*, in which a small request makes a node allocate
+//! gigabytes. Every such request must either be served in bounded memory, or be rejected before it writes
+//! anything (`docs/limits.md`). In this file, "the budget" is the memory budget that all requests on a node
+//! share.
 //!
 //! Some tests create large values as *sparse strings*, with `SETRANGE` at a high offset. The leading zeros of
-//! such a string are not stored, so it is quick to write.
+//! such a string are not stored, so the string is quick to write.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -27,6 +28,7 @@ fn repeated(head: &str, tail: &str, times: usize) -> String {
     head.to_string() + &format!(" {tail}").repeat(times)
 }
 
+/// The numbers in `range` as command arguments, each preceded by a space.
 fn number_arguments(range: std::ops::Range<usize>) -> String {
     range.map(|number| format!(" {number}")).collect()
 }
@@ -58,6 +60,8 @@ fn eval(client: &mut Client, script: &str) -> Reply {
 #[test]
 fn an_overlong_key_name_is_rejected_without_side_effects() {
     let cluster = Cluster::start(3);
+    // Each of these key names is one byte too long: the limit is 64 KiB for the name of a string, and 1 KiB
+    // for the name of a collection.
     let (string, collection) = ("s".repeat((64 << 10) + 1), "c".repeat(1025));
     for mut client in cluster.clients() {
         client.pipeline(&["SADD set a".into(), "SET string v".into(), format!("SET {collection} old")]);
@@ -107,7 +111,7 @@ fn key_name_length_times_element_count_is_limited_per_write() {
 }
 
 #[test]
-fn a_replica_catches_up_on_more_elements_than_one_write_may_have() {
+fn a_replica_catches_up_even_if_it_missed_more_elements_than_fit_in_one_write() {
     let mut cluster = Cluster::start(3);
     cluster.nodes[2].kill();
     cluster.wait_until_marked_down(&[2]);
@@ -125,7 +129,8 @@ fn a_replica_catches_up_on_more_elements_than_one_write_may_have() {
 }
 
 /// A large write is committed on a background thread, so that it does not hold up the event loop. The long
-/// key name makes this `RPUSH` large.
+/// key name makes the `RPUSH` in this test a large write, because each element is stored with a copy of that
+/// name.
 #[test]
 fn a_push_that_is_committed_outside_of_the_event_loop_wakes_a_blocked_client() {
     let cluster = Cluster::start(1);
@@ -137,7 +142,7 @@ fn a_push_that_is_committed_outside_of_the_event_loop_wakes_a_blocked_client() {
 }
 
 #[test]
-fn repeated_keys_and_elements_take_bounded_memory() {
+fn commands_that_name_a_key_or_element_many_times_use_bounded_memory() {
     let cluster = Cluster::start(1);
     let (mut client, value) = (cluster.client(0), "v".repeat(MIB));
     for line in [
@@ -186,7 +191,7 @@ fn repeated_keys_and_elements_take_bounded_memory() {
 }
 
 #[test]
-fn bitfield_touches_only_the_chunks_that_it_names() {
+fn bitfield_accesses_only_the_chunks_that_contain_its_fields() {
     let cluster = Cluster::start(1);
     let mut client = cluster.client(0);
     // A string that is changed in place is stored in chunks of 4 KiB. The field at bit 32760 spans two
@@ -250,7 +255,8 @@ fn a_transaction_over_the_budget_fails_as_a_whole() {
         assert_fails(&eval(&mut client, &format!("redis.call('set', 'marker', 1) {body}")), "OOM");
     }
     assert_eq!(client.run("DBSIZE"), Reply::Integer(1));
-    // Overwritten values, and replies that a script has already received, do not count against the budget.
+    // Values that a script has overwritten, and replies that it has already received, do not count against
+    // the budget.
     let script = "for i = 1, 24 do redis.call('copy', 'big', 'copy', 'replace') end return 1";
     assert_eq!(eval(&mut client, script), Reply::Integer(1));
     assert_memory_bounded(&cluster.nodes[0]);
@@ -261,8 +267,8 @@ fn a_transaction_over_a_limit_does_not_fail_the_rest_of_its_group_commit() {
     let cluster = Cluster::start(1);
     let long = "k".repeat(2_000);
     let mut clients: Vec<Client> = (0..16).map(|_| cluster.client(0)).collect();
-    // The `for` loop runs long enough for the script to be suspended. Meanwhile the other scripts arrive and
-    // wait for the same key, so that several of them are committed together.
+    // The Lua `for` loop runs long enough for the script to be suspended. Meanwhile the other scripts arrive
+    // and wait for the same key, so that several of them are committed together.
     let script =
         "redis.call('incr', KEYS[1]) for i = 1, 300000 do end return redis.call('hset', ARGV[1], 'f', 'v')";
     for (index, client) in clients.iter_mut().enumerate() {
@@ -291,7 +297,7 @@ fn unread_replies_and_uploads_share_one_budget() {
         assert_eq!(&first, b"$");
         slow_readers.push(slow_reader);
     }
-    // Less than 20 MiB of the budget is left.
+    // The two unread replies occupy 630 MiB, so less than 20 MiB of the budget is left.
     assert_fails(&client.run("GET medium"), "OOM");
     assert_eq!(client.run("SET small v"), Reply::ok());
 
@@ -300,7 +306,7 @@ fn unread_replies_and_uploads_share_one_budget() {
         let mut stream = TcpStream::connect(("127.0.0.1", http_port)).unwrap();
         let head =
             format!("PUT /kv/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n", value.len());
-        // The node may reply and close before it has read everything.
+        // The node may reply and close the connection before it has read the whole request.
         let _ = stream.write_all(&[head.as_bytes(), &value].concat());
         let mut status = [0; 12];
         stream.read_exact(&mut status).map(|()| String::from_utf8_lossy(&status[9..]).into_owned()).unwrap()
@@ -333,13 +339,16 @@ fn many_clients_that_read_one_large_value_share_the_budget() {
             (0..600).map(|_| TcpStream::connect(("127.0.0.1", port)).unwrap()).collect();
         readers.iter_mut().for_each(|reader| reader.write_all(request.as_bytes()).unwrap());
         readers.iter_mut().for_each(|reader| reader.read_exact(&mut [0]).unwrap());
-        // The allocator rounds sizes up, and keeps freed memory for a while.
+        // Allow 50% more memory than in the other tests, because the allocator rounds sizes up and keeps
+        // freed memory for a while.
         assert!(node.memory_peak() < PEAK_BYTES_MAX * 3 / 2, "{request}: {} MiB", node.memory_peak() >> 20);
     }
 }
 
+/// A string that is changed in place is stored in chunks of 4 KiB (32,768 bits), and each subcommand in this
+/// test changes a different chunk.
 #[test]
-fn bitfield_on_too_many_chunks_is_rejected() {
+fn a_bitfield_command_that_changes_too_many_chunks_is_rejected() {
     let cluster = Cluster::start(1);
     let subcommands: String = (0..100_000_u64).map(|chunk| format!(" SET u1 {} 1", chunk * 32_768)).collect();
     assert_fails(&cluster.client(0).run(&format!("BITFIELD b{subcommands}")), "OOM");
@@ -365,8 +374,10 @@ fn a_long_transaction_does_not_block_other_clients() {
                     .chain([last, "CLIENT TRACKING OFF".into()]),
             )
         });
-        // `CLIENT LIST` reads a shared copy of each connection's settings. `CLIENT TRACKING` updates that
-        // copy even in the middle of a transaction, which makes the new name visible to the other client.
+        // `CLIENT LIST` reads a shared copy of each connection's settings, including its name. The
+        // transaction contains `CLIENT TRACKING OFF` only because that command updates the shared copy even
+        // in the middle of a transaction. The other client can therefore see the name `running` while the
+        // transaction runs.
         eventually("CLIENT LIST shows the running transaction", || {
             other.run("CLIENT LIST").text().contains("name=running").then_some(()).ok_or(())
         });
@@ -376,8 +387,8 @@ fn a_long_transaction_does_not_block_other_clients() {
 /// Sends `requests`, and resets the connection without reading the replies.
 fn send_and_reset(node: &Node, requests: &[u8]) {
     let mut stream = TcpStream::connect(("127.0.0.1", node.port)).unwrap();
-    // If this connection exceeds `maxclients`, the node closes it, so errors are ignored. Otherwise, the
-    // reply to `PING` shows that the node has read the requests.
+    // Errors are ignored, because the node closes this connection if it already has `maxclients` clients. If
+    // the node accepts the connection, the reply to `PING` shows that the node has read the requests.
     let _ = stream.write_all(&[&encode(&[b"PING"])[..], requests].concat());
     let _ = stream.read(&mut [0; 1]);
     socket2::SockRef::from(&stream).set_linger(Some(std::time::Duration::ZERO)).unwrap();
@@ -400,7 +411,7 @@ fn disconnected_clients_count_toward_maxclients_until_their_commands_end() {
     let exec = [encode(&[b"MULTI"]), encode(&[b"INCR", b"hot"]), encode(&[b"EXEC"])].concat();
     (0..200).for_each(|_| send_and_reset(node, &exec));
     let rejected: usize = admin.info("stats", "rejected_connections").parse().unwrap();
-    assert!(rejected >= 150, "{rejected} were rejected");
+    assert!(rejected >= 150, "only {rejected} connections were rejected");
     drop(holder);
     eventually_equals("a new client is admitted", &Some(integer_reply(1)), || {
         node.client().try_run("EXISTS hot").ok()
@@ -435,8 +446,9 @@ fn failed_logins_do_not_restart_the_login_timeout() {
     let mut admin = cluster.nodes[0].client();
     assert_eq!(admin.run("CONFIG SET requirepass secret"), Reply::ok());
     let mut stranger = cluster.nodes[0].client();
-    // The node closes an unauthenticated connection once its idle time exceeds the login timeout. So the idle
-    // time must keep growing despite the failed logins.
+    // The node closes an unauthenticated connection once its idle time exceeds the login timeout. A failed
+    // login must therefore not reset the idle time, or a client could stay connected forever without logging
+    // in.
     eventually("the connection counts as idle", || {
         assert_fails(&stranger.run("AUTH wrong"), "WRONGPASS");
         stranger.run("RESET");

@@ -18,7 +18,7 @@ fn lock_down(client: &mut Client) {
 }
 
 /// Sends commands without valid credentials until `client`'s node has loaded the ACL users and replies
-/// `NOAUTH`. No command may succeed, either before or after that.
+/// `NOAUTH`. No command may succeed, whether or not the node has loaded the users yet.
 fn assert_unauthenticated_commands_fail(client: &mut Client) {
     eventually("the node has loaded the ACL", || {
         let lines = ["AUTH default x", "HELLO 3", "CONFIG SET timeout 9", "ACL LIST", "PING", "GET secret"];
@@ -105,14 +105,14 @@ fn relay_as_other_user(port: u16) -> String {
 }
 
 #[test]
-fn without_any_secret_a_peer_of_another_unix_user_is_rejected() {
+fn without_any_secret_a_peer_that_runs_as_another_unix_user_is_rejected() {
     if !rustix::process::geteuid().is_root() {
         eprintln!("skipped: changing the owner of a socket requires root");
         return;
     }
     let cluster = Cluster::start(1);
     lock_down(&mut cluster.client(0));
-    // This node waits for a seed that does not exist, so it never loads the ACL users.
+    // `new_node` waits for a seed that does not exist, so it never loads the ACL users.
     let dir = tempfile::tempdir().unwrap();
     let mut new_node = Node::new(dir.path(), "new");
     new_node.start(&["--seeds", &format!("127.0.0.1:{}", ports::free())]);
@@ -144,14 +144,14 @@ fn deleting_and_recreating_a_user_closes_its_old_connections() {
 }
 
 #[test]
-fn an_acl_change_in_a_transaction_needs_a_majority() {
+fn an_acl_change_in_a_transaction_needs_a_quorum_even_at_level_one() {
     let mut cluster = Cluster::start(3);
     let mut admin = cluster.client(0);
     admin.run("ACL SETUSER app on >p +ping");
     cluster.nodes[1..].iter_mut().for_each(Node::kill);
     cluster.wait_until_marked_down(&[1, 2]);
     assert_eq!(admin.run("CONSISTENCY ONE"), Reply::ok());
-    eventually_equals("a write at ONE succeeds", &Reply::ok(), || admin.run("SET k v"));
+    eventually_equals("a write at level ONE succeeds", &Reply::ok(), || admin.run("SET k v"));
     for change in ["ACL DELUSER app", "ACL SETUSER other on nopass +@all"] {
         admin.run("MULTI");
         admin.run("SET k w");

@@ -54,8 +54,8 @@ fn sst_files(dir: &Path) -> Vec<PathBuf> {
     files.filter(|path| path.extension().is_some_and(|extension| extension == "sst")).collect()
 }
 
-/// Writes keys of every type. The hash, the list and the stream are large enough to be restored in several
-/// chunks.
+/// Writes keys of every type. The hash, the list and the stream are so large that `gyre restore` sends each
+/// of them in several requests.
 fn fill(client: &mut Client) {
     run(client, "SET flushed 1; FLUSHALL");
     run(client, &numbered(KEYS, |n| format!("SET key:{n} {n}"), ";"));
@@ -120,6 +120,8 @@ fn a_backup_survives_the_loss_of_all_nodes_and_restores_into_a_cluster_of_anothe
 
     let new_cluster = Cluster::start(2);
     let mut client = new_cluster.client(1);
+    // Restore twice. The second time, the cluster already has keys, so the command points out that a restore
+    // deletes nothing.
     for had_keys in [false, true] {
         assert_eq!(
             run_gyre(&new_cluster, "restore", dir.path()).unwrap().contains("deletes nothing"),
@@ -158,12 +160,12 @@ fn a_restore_does_not_undo_later_deletions_or_updates() {
 }
 
 #[test]
-fn a_backup_older_than_the_tombstone_grace_period_requires_an_empty_cluster() {
+fn restoring_a_backup_older_than_the_tombstone_grace_period_requires_an_empty_cluster() {
     let (old_cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
     run(&mut old_cluster.client(0), "SET key 1");
     back_up(&old_cluster, dir.path());
     run(&mut old_cluster.client(0), "DEL key; CONFIG SET tombstone-grace 10");
-    let error = eventually("the backup is rejected for its age", || {
+    let error = eventually("the backup is rejected as too old", || {
         run_gyre(&old_cluster, "restore", dir.path()).err().ok_or(())
     });
     assert!(error.contains("too old"), "{error}");
@@ -176,7 +178,7 @@ fn a_backup_older_than_the_tombstone_grace_period_requires_an_empty_cluster() {
 }
 
 #[test]
-fn a_backup_tolerates_one_down_replica_and_merges_into_a_cluster_in_use() {
+fn a_backup_can_be_taken_with_one_replica_down_and_restored_into_a_cluster_that_has_data() {
     let (mut old_cluster, dir) = (Cluster::start(3), tempfile::tempdir().unwrap());
     run(&mut old_cluster.client(0), "MSET lost 1 deleted 1 changed 1; INCRBY counter 5; SADD set a");
     old_cluster.nodes[2].kill();
@@ -232,7 +234,7 @@ fn corruption_in_a_backup_is_detected() {
 }
 
 #[test]
-fn corruption_that_resembles_a_truncated_log_is_detected() {
+fn corruption_that_resembles_a_truncated_rocksdb_manifest_is_detected() {
     let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
     run(&mut cluster.client(0), "SET key value");
     let sst_file = sst_files(&back_up(&cluster, dir.path())).remove(0);
@@ -258,7 +260,7 @@ fn a_url_is_rejected_as_a_backup_directory() {
 }
 
 /// `GYRE BACKUP` without arguments creates a *checkpoint*, a snapshot of the store's files. With a file name
-/// and an offset, it reads from that checkpoint.
+/// and an offset, the command reads from that file of the checkpoint.
 #[test]
 fn a_checkpoint_is_private_to_its_connection_and_is_deleted_on_disconnect() {
     let mut cluster = Cluster::start(1);
@@ -275,7 +277,7 @@ fn a_checkpoint_is_private_to_its_connection_and_is_deleted_on_disconnect() {
         assert!(client.call(&[b"GYRE", b"RESTORE", b"k", b"0", rows]).error().contains(reason), "{reason}");
     }
     drop(client);
-    eventually_equals("the checkpoint is deleted with its connection", &0, || {
+    eventually_equals("the checkpoint is deleted after the disconnect", &0, || {
         fs::read_dir(&checkpoints).unwrap().count()
     });
     run(&mut other, "GYRE BACKUP; ACL SETUSER app on nopass ~u* +@all");

@@ -1,4 +1,4 @@
-//! Cluster bootstrap: when nodes form one cluster, and when they must not.
+//! Cluster bootstrap: when nodes form one cluster, and when they must not form or join one.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ fn nodes_started_with_the_same_seeds_form_one_cluster() {
 }
 
 #[test]
-fn five_nodes_store_three_replicas_of_each_key_and_any_node_serves_it() {
+fn any_of_five_nodes_serves_any_key_even_after_one_node_is_killed() {
     let mut cluster = Cluster::start(5);
     let mut clients = cluster.clients();
     for key in 0..100 {
@@ -40,7 +40,7 @@ fn five_nodes_store_three_replicas_of_each_key_and_any_node_serves_it() {
         }
         assert_eq!(client.run("DBSIZE"), Reply::Integer(100));
     }
-    // After this node is killed, at least two of every key's three replicas are still up.
+    // After node 4 is killed, at least two of every key's three replicas are still up.
     cluster.nodes[4].kill();
     for key in 0..100 {
         assert_eq!(clients[key % 4].run(&format!("GET key:{key}")), Reply::bulk(&format!("value:{key}")));
@@ -57,7 +57,8 @@ fn peers_connect_even_if_only_clients_can_reach_the_announced_host() {
         "clients must get the announced host: {nodes}"
     );
     // During bootstrap, the nodes connected to the seed addresses. After a restart, they connect to the peer
-    // addresses that the members advertise, and those must not use the host that is announced to clients.
+    // addresses that the members advertise, and those addresses must not contain the host from
+    // `announce-host`, which is meant only for clients.
     for node in &mut cluster.nodes {
         assert!(node.terminate().success());
         node.restart();
@@ -130,7 +131,7 @@ fn a_data_directory_with_another_cluster_name_is_rejected() {
 }
 
 #[test]
-fn a_port_in_use_is_named_in_the_error() {
+fn the_startup_error_names_a_port_that_is_already_in_use() {
     let dir = tempfile::tempdir().unwrap();
     let mut first = Node::new(dir.path(), "first");
     first.start(&[]);

@@ -1,5 +1,5 @@
-//! Nodes that are started from a copy (a *clone*) of another node's data directory. A clone may run alongside
-//! the original node, replace it, or form a separate cluster.
+//! Tests of *clones*: nodes that are started from a copy of another node's data directory. A clone may run
+//! alongside the original node, replace it, or form a separate cluster.
 
 use tempfile::TempDir;
 
@@ -13,7 +13,7 @@ fn write_keys(client: &mut Client, value: &str) {
     assert!(client.pipeline(&lines).iter().all(|reply| *reply == Reply::ok()));
 }
 
-/// Returns the keys whose value is not `value`, with their replies.
+/// Reads all keys. For each key whose value is not `value`, returns the key's number and the reply to `GET`.
 fn mismatches(client: &mut Client, value: &str) -> Vec<(usize, Reply)> {
     let lines: Vec<String> = (0..KEYS).map(|key| format!("GET key:{key}")).collect();
     let replies = client.pipeline(&lines).into_iter().enumerate();
@@ -24,7 +24,7 @@ fn incarnation(client: &mut Client) -> i64 {
     client.status("incarnation").parse().unwrap()
 }
 
-/// Clones every node's data directory. The clones get their own ports.
+/// Creates a clone of each node, without starting it. The clones get their own ports.
 fn clones(nodes: &[Node]) -> (TempDir, Vec<Node>) {
     let dir = tempfile::tempdir().unwrap();
     let clones = nodes.iter().enumerate().map(|(index, node)| node.copy(dir.path(), &format!("copy{index}")));
@@ -53,7 +53,8 @@ fn clones_of_a_whole_cluster_do_not_affect_the_original() {
     }
     cluster.wait_until_ready();
 
-    // The clones use each other as seeds, but their disks hold the original nodes' addresses.
+    // The clones use each other as seeds, but their data directories still contain the addresses of the
+    // original nodes, so the clones contact the original cluster too.
     let seeds = seeds(&clones);
     for clone in &mut clones {
         clone.start(&["--seeds", &seeds]);
@@ -145,7 +146,9 @@ fn a_node_with_a_stale_data_directory_rejoins_immediately_but_serves_no_stale_re
     assert_eq!(mismatches(&mut client, "new"), []);
     client.run("CONSISTENCY QUORUM");
     assert_eq!(client.run("INCRBY counter 5"), Reply::Integer(15));
-    // After a full anti-entropy pass, the node serves reads like any other replica.
+    // After a full anti-entropy pass, the node serves reads like any other replica. The status field
+    // `can-stop` shows when that has happened: it is 1 only if every slot would still have a quorum after any
+    // one node stopped.
     eventually("the node serves replica reads for all its slots", || {
         let status = client.run("GYRE STATUS");
         if status.field("can-stop") == Some(&Reply::Integer(1)) { Ok(()) } else { Err(status) }

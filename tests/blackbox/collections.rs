@@ -1,5 +1,5 @@
-//! Hashes, sets, sorted sets and lists, accessed through every node. `compat/` checks that each command
-//! replies as Redis does.
+//! Hashes, sets, sorted sets and lists, accessed through every node. The tests in `compat/` check that each
+//! command gives the same replies as in Redis.
 
 use std::collections::BTreeSet;
 use std::thread;
@@ -52,8 +52,8 @@ fn a_collection_is_identical_on_all_nodes_and_after_a_restart() {
     }
 }
 
-/// One of the four nodes is not a replica of the key. That node forwards its read commands to the key's
-/// primary, instead of fetching the whole collection.
+/// One of the four nodes is not a replica of the key. That node forwards its clients' read commands to the
+/// key's primary, instead of fetching the whole collection.
 #[test]
 fn a_large_collection_can_be_read_through_a_non_replica() {
     const FIELDS: usize = 5_000;
@@ -114,7 +114,7 @@ fn large_writes_to_a_collection_keep_its_replicas_identical() {
     cluster.wait_until_ready();
     cluster.nodes[1].kill();
     let mut restarted = cluster.client(2);
-    eventually_equals("the restarted node returns the missed writes", &Reply::Integer(2), || {
+    eventually_equals("the restarted node returns the up-to-date hash", &Reply::Integer(2), || {
         restarted.run("HLEN hash")
     });
     check(&mut restarted);
@@ -181,8 +181,8 @@ fn a_restarted_node_receives_every_element_that_it_missed() {
 }
 
 /// After a restart, a large collection has to be loaded into memory. Commands that name the elements they
-/// access, such as `ZSCORE`, do not wait for that. Commands that need the whole collection, such as `ZRANK`,
-/// do wait.
+/// access, such as `ZSCORE`, do not wait until it has been loaded. Commands that need the whole collection,
+/// such as `ZRANK`, do wait.
 #[test]
 fn a_large_collection_is_usable_immediately_after_a_restart() {
     let mut cluster = Cluster::start(3);
@@ -219,9 +219,9 @@ fn a_large_collection_is_usable_immediately_after_a_restart() {
 
 /// A read of a large collection that is not in the row cache is retried once the collection has been loaded.
 /// By then, the pipelined `SELECT` has already switched the connection to another database, but the retry
-/// must use the original one.
+/// must use the database that was selected when the read was sent.
 #[test]
-fn a_read_of_an_uncached_large_collection_keeps_its_pipeline_order_and_database() {
+fn a_pipelined_read_of_an_uncached_large_collection_is_answered_in_order_from_the_right_database() {
     let mut cluster = Cluster::start(1);
     let members: Vec<String> = (0..6_000).map(|number| format!("member:{number}")).collect();
     assert_eq!(cluster.client(0).run(&format!("SADD set {}", members.join(" "))), Reply::Integer(6_000));
@@ -236,13 +236,15 @@ fn a_read_of_an_uncached_large_collection_keeps_its_pipeline_order_and_database(
 
 #[test]
 fn a_stale_replica_neither_revives_an_emptied_large_set_nor_blocks_writes() {
-    // Regression test, found with the Python library `channels_redis`. A read of only some elements of a
-    // large collection also reports whether the collection has other elements. Two replicas differed only in
-    // that flag, which read repair of the requested elements cannot fix, so a read-modify-write was retried
-    // until it timed out. Hints and anti-entropy are disabled here, so that the replica stays stale.
+    // This is a regression test for a bug that was found with the Python library `channels_redis`. When a
+    // replica reads only some elements of a large collection, its response includes a flag that tells whether
+    // the collection has other elements. In the bug, the responses of two replicas differed only in that
+    // flag. Read repair copied only the requested elements, so the difference remained, and a
+    // read-modify-write was retried until it timed out. Hints and anti-entropy are disabled here, so that a
+    // replica that misses writes stays stale.
     let mut cluster = Cluster::start_with(3, &["--max-hint-bytes", "0", "--repair-interval", "0"]);
     let members: String = (0..2_000).map(|member| format!(" {member}")).collect();
-    // With this many keys, node 2, which will become stale, is the primary of at least one of them.
+    // Node 2 will become stale. The test uses 24 keys so that node 2 is the primary of at least one of them.
     let (keys, mut client) = (0..24, cluster.client(0));
     client.run("CONSISTENCY ALL");
     keys.clone().for_each(|key| assert_eq!(client.run(&format!("SADD {key}{members}")).integer(), 2_000));

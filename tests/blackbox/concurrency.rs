@@ -1,4 +1,5 @@
-//! Concurrent clients on all nodes: counters are exact, and conditional writes are mutually exclusive.
+//! Tests with concurrent clients on all nodes: a counter reflects each increment exactly once, and only one
+//! of several competing conditional writes succeeds.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -23,7 +24,7 @@ fn concurrent_increments_through_all_nodes_are_each_applied_once() {
     for client in &mut cluster.clients() {
         assert_eq!(client.run("GET hits"), Reply::bulk(&expected.to_string()));
     }
-    // While the ring is stable, `INCR` returns each value once, so the values can serve as IDs.
+    // While the ring is stable, no two `INCR` commands return the same value, so the values can serve as IDs.
     let distinct: BTreeSet<i64> = replies.iter().copied().collect();
     assert_eq!((distinct.len(), distinct.last().copied()), (expected, i64::try_from(expected).ok()));
 }

@@ -4,7 +4,8 @@ use std::thread;
 
 use crate::support::{Node, Reply, eventually_equals};
 
-/// Kills a node under load, restarts it, and checks every acknowledged write.
+/// Kills a node under load, restarts it, and checks that it still has every acknowledged write. `fsync` is
+/// the value of the `appendfsync` setting.
 fn assert_survives_kill_under_load(fsync: &str) {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "node");
@@ -46,17 +47,19 @@ fn assert_survives_kill_under_load(fsync: &str) {
 }
 
 #[test]
-fn a_killed_node_has_every_acknowledged_write_with_fsync_always() {
+fn with_appendfsync_always_a_killed_node_keeps_every_acknowledged_write() {
     assert_survives_kill_under_load("always");
 }
 
+/// Only the process is killed, so even the writes that have not been synced survive in the operating system's
+/// page cache.
 #[test]
-fn a_killed_process_has_every_acknowledged_write_with_fsync_everysec() {
+fn with_appendfsync_everysec_a_killed_node_keeps_every_acknowledged_write() {
     assert_survives_kill_under_load("everysec");
 }
 
 #[test]
-fn sigterm_shuts_down_gracefully_and_persists_all_data() {
+fn on_sigterm_a_node_shuts_down_gracefully_and_persists_all_data() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "node");
     node.start(&["--appendfsync", "no"]);

@@ -1,4 +1,5 @@
-//! Eviction: the cluster as a cache with a size limit.
+//! Tests of eviction, which lets the cluster act as a cache. The setting `max-data` limits the size of each
+//! node's data.
 
 use std::ops::Range;
 
@@ -42,9 +43,9 @@ fn lfu_keeps_keys_read_on_any_node_and_evicts_the_rest_from_all_replicas() {
     cluster.nodes[2].kill();
     cluster.wait_until_marked_down(&[2]);
     // Read the 100 oldest keys through node 0 only, and wait until node 0 has reported those reads to node 1.
-    // A node sends its read counts before it measures its data size, so the test changes `max-data` and waits
-    // for the log line that follows the next measurement. Nothing is evicted yet, because the policy
-    // `volatile-lfu` evicts only keys with a TTL.
+    // The report itself cannot be observed, but a node always sends its read counts before it measures the
+    // size of its data. So the test changes `max-data`, and waits for the log line that the next measurement
+    // causes. Nothing is evicted yet, because the policy `volatile-lfu` evicts only keys with a TTL.
     clients[0].run("CONSISTENCY ONE");
     for (limit, line) in [("500kb", "max-data is reached"), ("1gb", "below max-data again")] {
         (0..32).for_each(|_| assert_eq!(count_existing(&mut clients[0], 0..100), 100));
@@ -71,7 +72,7 @@ fn lfu_keeps_keys_read_on_any_node_and_evicts_the_rest_from_all_replicas() {
 }
 
 #[test]
-fn without_evictable_keys_writes_are_rejected_until_keys_are_deleted() {
+fn a_full_node_with_no_evictable_keys_rejects_writes_until_keys_are_deleted() {
     let cluster =
         Cluster::start_with(1, &["--maxmemory-policy", "volatile-lru", "--notify-keyspace-events", "Ee"]);
     let (mut client, mut subscriber) = (cluster.client(0), cluster.client(0));

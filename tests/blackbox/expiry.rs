@@ -1,5 +1,5 @@
-//! Key expiry: the expiry sweeper frees expired keys on every replica, and clients observe only that the keys
-//! are gone.
+//! Key expiry: the expiry sweeper frees expired keys on every replica, and the only effect that clients can
+//! observe is that the keys are gone.
 
 use crate::support::{Client, Cluster, Reply, eventually, eventually_equals};
 
@@ -40,7 +40,7 @@ fn expired_collections_are_deleted_on_every_replica() {
 }
 
 #[test]
-fn expired_keys_are_swept_on_every_replica_once() {
+fn every_replica_sweeps_each_expired_key_exactly_once() {
     const KEYS: usize = 200;
     let mut cluster = Cluster::start_with(3, &["--ttl-sweep-interval", "1"]);
     let mut clients = cluster.clients();
@@ -48,8 +48,8 @@ fn expired_keys_are_swept_on_every_replica_once() {
     assert!(clients[0].pipeline(&lines).iter().all(|reply| *reply == Reply::ok()));
     let long_lived: Vec<String> = (0..50).map(|key| format!("SET s:{key} value PX 3600000")).collect();
     clients[1].pipeline(&long_lived);
-    // This key is overwritten before it expires. The sweeper only removes its entry from the index of expiry
-    // times, and does not count the key as expired.
+    // The key `e:0` is overwritten before it expires. The sweeper only removes the key's entry from the index
+    // of expiry times, and does not count the key as expired.
     clients[2].run("SET e:0 again");
     eventually("every node has swept the expired keys", || {
         let swept: Vec<u64> = clients.iter_mut().map(expired_key_count).collect();
@@ -76,8 +76,8 @@ fn expired_keys_are_swept_on_every_replica_once() {
     assert_eq!(clients[2].run("APPEND e:3 tail"), Reply::Integer(4));
     clients[1].run("CONFIG RESETSTAT");
     assert_eq!(expired_key_count(&mut clients[1]), 0);
-    // A node that was down when a key expired sweeps the key itself, and receives no stale value from its
-    // peers.
+    // A node that was down when a key expired sweeps the key on its own after it restarts, and receives no
+    // stale value from its peers.
     clients[0].run("SET late value PX 1000");
     cluster.nodes[2].kill();
     cluster.wait_until_marked_down(&[2]);

@@ -51,10 +51,11 @@ fn a_node_is_healthy_only_while_all_slots_have_a_quorum() {
     assert_eq!(nodes[0].cluster_info().unwrap().0, "fail");
 }
 
-/// Requests are rejected as soon as the links to frozen peers have stalled. The health state must change at
-/// the same time, although the gossip failure detector takes longer to mark those peers as down.
+/// The test freezes two of the three nodes with SIGSTOP. The remaining node rejects requests as soon as its
+/// links to those peers have stalled. Its health state must change at the same time, although the gossip
+/// failure detector takes longer to mark those peers as down.
 #[test]
-fn health_is_unavailable_as_soon_as_frozen_peers_cause_rejections() {
+fn the_health_state_is_unavailable_as_soon_as_frozen_peers_cause_requests_to_be_rejected() {
     let cluster = Cluster::start(3);
     let mut client = cluster.client(0);
     for node in &cluster.nodes[1..] {
@@ -64,8 +65,8 @@ fn health_is_unavailable_as_soon_as_frozen_peers_cause_rejections() {
         Reply::Error(error) if error.starts_with("UNAVAILABLE") => Ok(()),
         reply => Err(reply),
     });
-    // Each of the node's two workers detects unresponsive peers on its own. Allow time for both to report
-    // them in the shared statistics, from which the health state is computed.
+    // Each of the node's two workers detects unresponsive peers on its own. Allow time for both workers to
+    // record those peers in the node's shared statistics, from which the health state is computed.
     std::thread::sleep(Duration::from_millis(200));
     assert_eq!(health_state(&mut client), "unavailable");
     for node in &cluster.nodes[1..] {
@@ -75,7 +76,7 @@ fn health_is_unavailable_as_soon_as_frozen_peers_cause_rejections() {
 }
 
 #[test]
-fn a_node_waiting_for_a_seed_reports_the_seed_and_the_reason() {
+fn a_node_waiting_for_a_seed_reports_which_seed_it_cannot_reach_and_why() {
     let dir = tempfile::tempdir().unwrap();
     let other = Cluster::start(1);
     let (unused_port, client_port) = (ports::free(), other.nodes[0].port);
@@ -103,6 +104,9 @@ fn an_operator_is_warned_before_the_disk_is_full() {
     const WARNING: &str = "the disk will soon be full";
     let dir = tempfile::tempdir().unwrap();
     let disk = rustix::fs::statvfs(dir.path()).unwrap();
+    // The node rejects writes once the free disk space falls below `disk-reserve`, and warns once it falls
+    // below twice that amount. A reserve of three quarters of the free space therefore causes only the
+    // warning.
     let (http_port, reserve) = (ports::free(), disk.f_bavail * disk.f_frsize / 4 * 3);
     let mut node = Node::new(dir.path(), "node");
     node.start(&["--http-port", &http_port.to_string(), "--disk-reserve", &reserve.to_string()]);

@@ -8,7 +8,8 @@ use tempfile::TempDir;
 use crate::support::cluster::seeds;
 use crate::support::{Node, Reply, eventually, ports};
 
-/// An HTTP response. `head` holds the status line and the headers, whose names are in lowercase.
+/// An HTTP response. `head` holds the status line and the headers. The server sends header names in
+/// lowercase.
 #[derive(Debug)]
 struct HttpResponse {
     status: u16,
@@ -190,7 +191,7 @@ fn pagination_returns_every_key_once() {
 }
 
 #[test]
-fn keys_require_the_password_and_a_missing_quorum_returns_503() {
+fn access_to_keys_requires_the_password_and_fails_with_503_without_a_quorum() {
     let (mut nodes, http_ports, _dir) = start(3, &["--requirepass", "secret", "--stall-timeout-ms", "800"]);
     let port = http_ports[0];
     assert_eq!((get(port, "/kv/k").status, get(port, "/healthz").status), (401, 200));
@@ -296,7 +297,7 @@ fn an_upload_is_authorized_again_when_its_body_has_arrived() {
 }
 
 #[test]
-fn a_failed_login_is_in_the_acl_log_and_no_client_text_is_in_the_metrics() {
+fn failed_logins_appear_in_the_acl_log_and_error_codes_from_scripts_stay_out_of_the_metrics() {
     let (nodes, http_ports, _dir) = start(1, &[]);
     let mut admin = nodes[0].client();
     assert_eq!(send(http_ports[0], "GET", "/kv/k", &["Authorization: Basic YTpi"], b"").status, 401);
@@ -305,13 +306,15 @@ fn a_failed_login_is_in_the_acl_log_and_no_client_text_is_in_the_metrics() {
         (entry.field("reason"), entry.field("username")),
         (Some(&Reply::bulk("auth")), Some(&Reply::bulk("a")))
     );
+    // A script can return any text as an error code, even a secret. So the metrics must count an unknown code
+    // under the label `OTHER`.
     assert!(admin.call(&[b"EVAL", b"return {err = 'HUNTER2 leaked'}", b"0"]).error().starts_with("HUNTER2"));
     let metrics = get(http_ports[0], "/metrics");
     assert!(!metrics.text().contains("HUNTER2") && metrics.text().contains("code=\"OTHER\"} 1"));
 }
 
 #[test]
-fn a_burst_of_connections_does_not_exceed_the_limit() {
+fn the_connection_limit_holds_when_many_connections_arrive_at_once() {
     let (nodes, http_ports, _dir) = start(1, &["--maxclients", "40"]);
     nodes[0].freeze_and_wait();
     let connect = |_| TcpStream::connect(("127.0.0.1", http_ports[0])).unwrap();
@@ -344,5 +347,5 @@ fn unread_key_listings_count_against_the_memory_budget() {
         line
     };
     let rejected = streams.iter_mut().map(status).filter(|line| line == b"HTTP/1.1 503").count();
-    assert!(rejected >= 20, "{rejected} were rejected");
+    assert!(rejected >= 20, "only {rejected} requests were rejected");
 }

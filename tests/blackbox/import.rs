@@ -1,5 +1,5 @@
-//! Importing Redis's RDB and AOF files, and exporting RDB files. In this file, a *log* is an AOF file, and a
-//! *dump* or *snapshot* is an RDB file. `compat/dumps.py` tests import and export against real Redis servers.
+//! Importing Redis's RDB and AOF files, and exporting RDB files. In this file, a *log* is an append-only file
+//! (AOF), and a *dump* is an RDB file. `compat/dumps.py` tests import and export against real Redis servers.
 
 use std::fs;
 use std::io::Write;
@@ -70,7 +70,7 @@ fn keys_are_imported_from_and_exported_to_a_dump_file() {
     assert_eq!(client.run("GET string"), Reply::bulk("mine"));
     expect_success(&node.run_cli(&["import", DUMP]));
     assert_eq!(client.run("GET string"), Reply::bulk("text"));
-    // Import from a running server, which may be Gyre itself.
+    // The source of an import can also be a running Redis or Gyre server. Here it is a Gyre node.
     let other = Cluster::start(1);
     let url = format!("redis://{}", node.address());
     expect_success(&other.nodes[0].run_cli(&["import", &url]));
@@ -86,7 +86,7 @@ fn write_aof(file: &Path, lines: &[&str]) {
     fs::write(file, encode_commands(lines)).unwrap();
 }
 
-/// Imports a file with this `content` into the first node.
+/// Writes `content` to a file, and runs `gyre import` on that file with `flags`, against the first node.
 fn import_content(cluster: &Cluster, content: &[u8], flags: &[&str]) -> Output {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("appendonly.aof");
@@ -99,7 +99,7 @@ fn many_expired_keys_in_a_log_do_not_affect_the_expiry_of_a_live_key() {
     let cluster = Cluster::start(1);
     let mut lines = vec!["SET token v PXAT 4102444800000".to_string()];
     lines.extend((0..3_000).flat_map(|key| [format!("SET short{key} v PXAT 5"), format!("DEL short{key}")]));
-    // Pad the log, so that the importer's last batch of commands is exactly full.
+    // The importer replays commands in batches of 1,000. Pad the log, so that the last batch is exactly full.
     lines.resize(7_000, "DEL short0".into());
     expect_success(&import_content(&cluster, &encode_commands(&lines), &[]));
     assert_eq!(cluster.client(0).run("PEXPIRETIME token"), Reply::Integer(4_102_444_800_000));
@@ -107,14 +107,14 @@ fn many_expired_keys_in_a_log_do_not_affect_the_expiry_of_a_live_key() {
 }
 
 #[test]
-fn keys_of_a_snapshot_expire_only_after_the_log_has_been_replayed() {
+fn keys_of_a_dump_expire_only_after_the_log_has_been_replayed() {
     let cluster = Cluster::start(1);
-    let mut snapshot = RdbWriter::new(Vec::new()).unwrap();
+    let mut rdb_file = RdbWriter::new(Vec::new()).unwrap();
     for key in ["counted", "persisted"] {
-        snapshot.entry(0, key.as_bytes(), Some(5), &dump(&Value::String(b"1".to_vec()))).unwrap();
+        rdb_file.entry(0, key.as_bytes(), Some(5), &dump(&Value::String(b"1".to_vec()))).unwrap();
     }
     let content =
-        [snapshot.finish().unwrap(), encode_commands(&["INCR counted", "PERSIST persisted"])].concat();
+        [rdb_file.finish().unwrap(), encode_commands(&["INCR counted", "PERSIST persisted"])].concat();
     expect_success(&import_content(&cluster, &content, &[]));
     assert_eq!(cluster.client(0).run("MGET counted persisted").array(), [Reply::Null, Reply::bulk("1")]);
 }
@@ -170,8 +170,8 @@ fn keys_derived_from_a_skipped_key_are_skipped_too() {
 fn an_interrupted_import_is_reported_and_leaves_no_partially_replayed_log() {
     let cluster = Cluster::start(1);
     let (node, temp_dir) = (&cluster.nodes[0], tempfile::tempdir().unwrap());
-    // The log is larger than the buffers of the pipe and the importer together. So when `write_all` returns,
-    // the importer has already replayed some batches of commands.
+    // The log is larger than the pipe's buffer and the importer's buffer combined. So when `write_all`
+    // returns, the importer has already replayed some batches of commands.
     let mut lines = vec!["SET token v PXAT 4102444800000".to_string()];
     lines.resize(5_000, format!("APPEND text{} x", "-".repeat(200)));
     for signal in [Signal::INT, Signal::TERM, Signal::KILL] {
@@ -195,7 +195,7 @@ fn an_interrupted_import_is_reported_and_leaves_no_partially_replayed_log() {
 }
 
 #[test]
-fn a_corrupted_dump_from_a_pipe_writes_no_key() {
+fn no_key_is_imported_from_a_corrupted_dump_that_is_read_from_a_pipe() {
     let cluster = Cluster::start(1);
     let mut corrupted = fs::read(DUMP).unwrap();
     *corrupted.last_mut().unwrap() ^= 1;
@@ -261,7 +261,7 @@ fn the_commands_of_an_append_only_file_are_run_in_order() {
 }
 
 #[test]
-fn only_the_last_file_may_be_truncated_and_an_invalid_file_writes_no_key() {
+fn only_the_last_file_of_a_log_may_be_truncated_and_no_key_is_imported_from_an_invalid_log() {
     let cluster = Cluster::start(1);
     let (node, mut client) = (&cluster.nodes[0], cluster.client(0));
     let dir = tempfile::tempdir().unwrap();
@@ -326,7 +326,7 @@ fn import_errors_state_their_cause() {
 }
 
 #[test]
-fn keys_of_a_nonexistent_database_are_not_imported_into_another() {
+fn keys_of_a_nonexistent_database_are_not_imported_into_another_database() {
     let cluster = Cluster::start_with(1, &["--databases", "2"]);
     expect_failure(&cluster.nodes[0].run_cli(&["import", DUMP]));
     assert_eq!(cluster.client(0).run("EXISTS elsewhere string"), Reply::Integer(1));

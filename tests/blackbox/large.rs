@@ -9,15 +9,16 @@ use crate::support::client::encode;
 use crate::support::{Cluster, Reply, eventually_equals};
 
 const MEGABYTE: usize = 1_000_000;
-/// The most memory that a node may use apart from the value: for memtables, caches and the process itself.
+/// The most memory that a node may use in addition to its copies of the large value. This amount covers
+/// memtables, caches and the process itself.
 const BASELINE_BYTES_MAX: usize = 450 * MEGABYTE;
 /// The maximum number of copies of a value in a node's memory. A node usually has three: the copy that it
 /// received, a copy that it read from its store, and a copy that it is sending. On a busy machine, the value
-/// can reach a replica so late that hinted handoff or anti-entropy delivers it again, which takes two more
-/// copies.
+/// can reach a replica so late that hinted handoff or anti-entropy delivers it again, which requires two more
+/// copies. The sixth copy is a safety margin.
 const COPIES_MAX: usize = 6;
-/// Sets the request timeout to that of a production node, which is about as long as Redis clients are
-/// prepared to wait. Test nodes otherwise have a longer timeout.
+/// These flags set the request timeout to its default in production, which is about as long as Redis clients
+/// typically wait for a reply. Test nodes otherwise have a longer timeout.
 const FLAGS: &[&str] = &["--request-timeout-ms", "5000"];
 
 /// Each of these tests saturates the CPU and the disk, so concurrent tests would distort each other's
@@ -41,7 +42,7 @@ fn random_bytes(seed: u64, bytes: usize) -> Vec<u8> {
 }
 
 #[test]
-fn many_concurrent_megabyte_values_are_all_accepted() {
+fn many_concurrent_writes_of_one_megabyte_each_all_succeed() {
     let _guard = run_exclusively();
     let cluster = Cluster::start_with(3, FLAGS);
     let value = random_bytes(1, MEGABYTE);
@@ -68,8 +69,8 @@ fn many_concurrent_megabyte_values_are_all_accepted() {
             });
         }
     });
-    // A write is acknowledged once two of the three replicas have it. Node 0 may be the remaining replica, so
-    // its key count can lag briefly.
+    // A write is acknowledged once two of the three replicas have it. Node 0 may be the replica that receives
+    // a write last, so its key count can lag briefly.
     eventually_equals("all keys are counted", &Reply::Integer(271), || cluster.client(0).run("DBSIZE"));
 }
 
@@ -90,14 +91,14 @@ fn a_value_of_hundreds_of_megabytes_is_stored_and_read_by_every_node_in_bounded_
             eprintln!("node {index}: peak of {} MB for a value of {megabytes} MB", peak / MEGABYTE);
             assert!(
                 peak <= COPIES_MAX * value.len() + BASELINE_BYTES_MAX,
-                "node {index}: {peak} for {megabytes} MB"
+                "node {index}: peak of {peak} bytes for a value of {megabytes} MB"
             );
         }
     }
 }
 
 #[test]
-fn short_commands_are_not_blocked_by_a_large_value() {
+fn short_commands_are_not_blocked_while_a_large_value_is_written() {
     let _guard = run_exclusively();
     let cluster = Cluster::start_with(3, FLAGS);
     let value = random_bytes(1, 200 * MEGABYTE);

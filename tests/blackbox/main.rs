@@ -1,8 +1,9 @@
 //! Black-box tests: they start real `gyre server` processes on the loopback interface, and access them as an
 //! ordinary client would.
 //!
-//! Every node runs in a temporary directory on free ports, and is killed when its test ends. Instead of
-//! sleeping, each step polls for the state that it needs, with a timeout ([`support::eventually`]).
+//! Every node has a temporary data directory, listens on free ports, and is killed when its test ends.
+//! Instead of sleeping, a test polls until the state that it needs has been reached or a timeout has elapsed
+//! ([`support::eventually`]).
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,

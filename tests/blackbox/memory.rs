@@ -1,11 +1,12 @@
-//! Data sets larger than a node's memory limit.
+//! Tests with data sets that are larger than a node's memory limit.
 
 use crate::support::{Client, Node, Reply};
 
-/// The value that the `memory` setting has by default in a 512 MB container. It limits the caches and
-/// memtables.
+/// The value that the `memory` setting has by default in a 512 MB container. The setting limits the total
+/// size of the caches and memtables.
 const MEMORY: &str = "192mb";
-/// The container's 512 MB, minus the memory that the kernel needs on behalf of the process.
+/// The most resident memory that the node may use: the container's 512 MB, minus the memory that the kernel
+/// needs on behalf of the process.
 const RESIDENT_BYTES_MAX: u64 = 448 << 20;
 const KEYS: u64 = 400_000;
 const KEYS_PER_PIPELINE: u64 = 2_000;
@@ -23,8 +24,8 @@ fn set_all(client: &mut Client, keys: u64) {
     }
 }
 
-/// Reads every `step`th key and checks its value. The keys of each pipeline are spread over the whole data
-/// set.
+/// Reads one in every `step` keys and checks their values. The keys of each pipeline are spread over the
+/// whole data set.
 fn assert_values(client: &mut Client, keys: u64, step: u64) {
     for first in (0..keys / KEYS_PER_PIPELINE).step_by(step as usize) {
         let keys = (first..keys).step_by((keys / KEYS_PER_PIPELINE) as usize);
@@ -36,7 +37,7 @@ fn assert_values(client: &mut Client, keys: u64, step: u64) {
 }
 
 #[test]
-fn pipelined_reads_of_uncached_keys_reply_in_order() {
+fn pipelined_reads_of_uncached_keys_are_answered_in_order() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "small");
     node.start(&["--row-cache-size", "0", "--block-cache-size", "1mb", "--memtable-size", "1mb"]);
@@ -47,7 +48,7 @@ fn pipelined_reads_of_uncached_keys_reply_in_order() {
 }
 
 #[test]
-fn a_node_fits_a_small_container_regardless_of_data_size() {
+fn a_node_fits_in_a_small_container_regardless_of_data_size() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "container");
     node.start(&["--memory", MEMORY]);

@@ -16,7 +16,7 @@ fn the_overview_shows_the_activity_of_other_nodes_and_lists_down_nodes() {
     cluster.nodes[2].kill();
     cluster.wait_until_marked_down(&[2]);
     let mut client = cluster.client(1);
-    eventually("the first node reports the activity", || {
+    eventually("node 0 reports the activity on node 1", || {
         client.pipeline(&vec!["APPEND hot x".into(); 100]);
         let overview = cluster.nodes[0].run_cli_json(&["top"]);
         let node = |index: usize| {
@@ -62,16 +62,18 @@ fn next_command(monitor: &mut Client) -> String {
 }
 
 #[test]
-fn a_monitor_sees_each_command_of_every_node_once_with_passwords_redacted() {
+fn monitor_shows_each_command_from_every_node_once_with_passwords_redacted() {
     let cluster = start();
     let mut monitor = cluster.client(0);
     assert_eq!([monitor.run("MONITOR"), monitor.run("MONITOR")], [Reply::ok(), Reply::ok()]);
     for mut client in cluster.clients() {
-        // The `GET` has to wait for the `SET` of the same key, but must still be shown only once. As in
-        // Redis, `MONITOR` omits administrative commands such as `CONFIG`.
+        // The node postpones the `GET` until the `SET` of the same key has completed. `MONITOR` must not show
+        // the `GET` a second time when it finally runs. As in Redis, `MONITOR` omits administrative commands
+        // such as `CONFIG`.
         client.pipeline(&["SET k v", "GET k", "CONFIG GET port", "AUTH secret"].map(String::from));
         assert_eq!([(); 3].map(|()| next_command(&mut monitor)), ["SET k v", "GET k", "AUTH (redacted)"]);
     }
+    // In `CLIENT LIST`, the flag `O` marks a client that is running `MONITOR`.
     let is_listed = || cluster.client(0).run("CLIENT LIST").text().contains("flags=O");
     assert!(is_listed());
     assert_eq!(monitor.run("RESET"), Reply::Simple("RESET".into()));

@@ -13,8 +13,9 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::{Client, Cluster, Node, Reply, eventually, eventually_equals, node, ports};
 
-/// Runs `gyre server` with a configuration file that contains `config_text`, and with these flags and
-/// environment variables. The server must fail to start. Returns its error output.
+/// Runs `gyre server` with a configuration file that contains `config_text`, with the command-line arguments
+/// `flags`, and with the environment variables `variables`. The server must fail to start. Returns its error
+/// output.
 fn startup_error(config_text: &str, flags: &[&str], variables: &[(&str, &str)]) -> String {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("gyre.toml");
@@ -27,7 +28,7 @@ fn startup_error(config_text: &str, flags: &[&str], variables: &[(&str, &str)]) 
 }
 
 #[test]
-fn invalid_settings_are_rejected_with_their_name() {
+fn an_invalid_setting_is_rejected_with_an_error_that_names_it() {
     let text = startup_error("prot = 7000\n", &[], &[]);
     assert!(text.contains("prot in ") && text.contains("did you mean port?"), "{text}");
     let text = startup_error("appendfsync = \"sometimes\"\n", &[], &[]);
@@ -131,7 +132,7 @@ fn clients_cannot_use_up_the_file_descriptors_that_the_store_needs() {
     let mut client = node.client_when_ready();
     client.run("AUTH p");
     // Of the 700 descriptors, 256 are reserved for SST files, and 256 for peer connections and other uses. A
-    // quarter of the remaining 188 goes to HTTP connections, which leaves 141 for clients.
+    // quarter of the remaining 188 is reserved for HTTP connections, which leaves 141 for Redis clients.
     assert_eq!(
         client.run("CONFIG GET maxclients").array()[1],
         Reply::bulk("141"),
@@ -173,7 +174,7 @@ pub(crate) fn http_get(port: u16, path: &str) -> Result<(String, String), String
 }
 
 #[test]
-fn a_client_in_wait_counts_as_blocked() {
+fn a_client_that_is_running_the_wait_command_counts_as_blocked() {
     let cluster = Cluster::start(1);
     let (mut waiting, mut client) = (cluster.client(0), cluster.client(0));
     assert_eq!(waiting.run("SET k v"), Reply::ok());
@@ -236,7 +237,7 @@ fn hot_keys_are_reported() {
 }
 
 #[test]
-fn status_and_ring_show_the_cluster() {
+fn gyre_status_and_gyre_ring_describe_the_cluster() {
     let mut cluster = Cluster::start(3);
     let status = cluster.nodes[1].run_cli_json(&["status"]);
     assert_eq!((&status["state"], &status["replication-factor"]), (&"ok".into(), &3.into()));
@@ -314,8 +315,8 @@ impl Drop for DevCluster {
 }
 
 impl DevCluster {
-    /// Runs `gyre dev` with `flags` and three nodes, on consecutive ports from `first_port`. Returns the
-    /// process and the connection instructions that it printed.
+    /// Runs `gyre dev` with `flags` and three nodes, on consecutive ports starting at `first_port`. Returns
+    /// the process and the connection instructions that it printed.
     fn start(dir: &Path, first_port: u16, flags: &[&str]) -> (DevCluster, String) {
         let mut command = node::gyre();
         command.args(["dev", "--nodes", "3", "--port", &first_port.to_string(), "--dir"]).arg(dir);
@@ -361,7 +362,7 @@ fn gyre_dev_with_tls_prints_working_connection_flags() {
         String::from_utf8(output.stdout).unwrap()
     };
     assert_eq!(run_subcommand("status").matches("UN ").count(), 3);
-    // `gyre hot` connects to every node, so it shows that the flags work for all of them.
+    // `gyre hot` connects to every node, so its success shows that the printed flags work for all nodes.
     run_subcommand("hot");
     assert!(Client::connect(first_port).try_run("PING").is_err());
 }

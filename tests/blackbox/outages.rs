@@ -34,7 +34,7 @@ fn a_key_written_through_one_node_can_be_read_modified_and_deleted_through_other
 }
 
 #[test]
-fn level_quorum_tolerates_one_down_node_and_level_one_tolerates_two() {
+fn level_quorum_tolerates_one_failed_node_and_level_one_tolerates_two() {
     let mut cluster = Cluster::start(3);
     let mut clients = cluster.clients();
     write_keys(&mut clients[2], "first");
@@ -64,7 +64,8 @@ fn level_quorum_tolerates_one_down_node_and_level_one_tolerates_two() {
     cluster.wait_until_ready();
     for client in &mut cluster.clients() {
         assert_values(client, "second");
-        // This key was written at ONE while only one node was up, so read it at ALL.
+        // The key `alone` was written at level ONE while only one node was up, so a quorum read might miss
+        // it. Read it at level ALL.
         client.run("CONSISTENCY READ ALL");
         assert_eq!(client.run("GET alone"), Reply::bulk("v"));
     }
@@ -118,7 +119,7 @@ fn the_whole_cluster_keeps_its_data_when_all_nodes_restart() {
 }
 
 #[test]
-fn a_flush_reaches_a_node_that_was_down() {
+fn flushall_also_takes_effect_on_a_node_that_was_down() {
     let mut cluster = Cluster::start(3);
     write_keys(&mut cluster.client(0), "old");
     cluster.nodes[2].kill();
@@ -132,7 +133,8 @@ fn a_flush_reaches_a_node_that_was_down() {
     assert_eq!(client.run("GET key:0"), Reply::Null);
     assert_eq!(client.run("GET after"), Reply::bulk("v"));
     assert_eq!(client.run("DBSIZE"), Reply::Integer(1));
-    // The flush has also deleted the keys in the restarted node's own store, which reads at level ONE show.
+    // `FLUSHALL` must also have deleted the keys in the restarted node's own store. To check that, read at
+    // level ONE, which the node serves from that store.
     client.run("CONSISTENCY ONE");
     eventually("the node's local keys are flushed", || {
         let remaining: Vec<usize> =

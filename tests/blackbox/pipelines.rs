@@ -35,8 +35,8 @@ fn large_replies_are_produced_only_as_fast_as_the_client_reads() {
     let mut client = cluster.client(0);
     let value = vec![b'v'; 10 << 20];
     assert_eq!(client.call(&[b"SET", b"m", &value]), Reply::ok());
-    // The first 300 replies are tiny. The server must not conclude that the later replies will be small too,
-    // and start all the large reads at once.
+    // The first 300 replies are tiny. If the server concluded that the later replies will be small too, it
+    // would start all the large reads at once and exceed `PEAK_BYTES_MAX`.
     client.send_raw(&command("GET none").repeat(300)).unwrap();
     client.send_raw(&command("GET m").repeat(200)).unwrap();
     client.send_raw(&command("GETRANGE m 0 -1").repeat(50)).unwrap();
@@ -48,11 +48,11 @@ fn large_replies_are_produced_only_as_fast_as_the_client_reads() {
         assert!(client.receive().unwrap() == value, "reply {index}");
     }
     let peak = cluster.nodes[0].memory_peak();
-    assert!(peak < PEAK_BYTES_MAX, "{peak} bytes for replies of 2.5 GB");
+    assert!(peak < PEAK_BYTES_MAX, "peak memory use of {peak} bytes for replies of 2.5 GB in total");
 }
 
 #[test]
-fn replies_that_wait_for_an_earlier_one_take_bounded_memory() {
+fn replies_queued_behind_a_slow_command_use_bounded_memory() {
     let cluster = Cluster::start(1);
     let mut client = cluster.client(0);
     client.run("SET k v");
@@ -82,7 +82,7 @@ fn input_from_a_client_that_reads_no_replies_is_limited() {
     let before = input_bytes(&mut other);
     let mut client =
         Client::connect_with_timeout(cluster.nodes[0].address(), Duration::from_secs(2)).unwrap();
-    // Both the requests and the replies exceed the kernel's socket buffers.
+    // Both the requests and the replies are too large to fit in the kernel's socket buffers.
     client.send_raw(&command("GET m").repeat(10)).unwrap();
     let set = encode(&[b"SET", b"k", &vec![b'v'; 100_000]]);
     let error = client.send_raw(&set.repeat(1_000)).unwrap_err();
@@ -112,7 +112,7 @@ fn a_half_closed_connection_receives_all_replies_before_eof() {
 }
 
 #[test]
-fn per_key_order_holds_in_every_database_that_a_command_names() {
+fn pipelined_commands_on_a_key_run_in_order_even_if_the_key_moves_between_databases() {
     let cluster = Cluster::start(1);
     let mut client = cluster.client(0);
     for round in 0..200 {
@@ -135,7 +135,7 @@ fn per_key_order_holds_in_every_database_that_a_command_names() {
 }
 
 #[test]
-fn client_reply_suppresses_replies() {
+fn the_client_reply_command_suppresses_replies() {
     let cluster = Cluster::start(1);
     for (lines, expected) in [
         ("CLIENT REPLY SKIP|CLIENT REPLY SKIP|ECHO 1|ECHO 2", "$1\r\n2\r\n"),

@@ -12,7 +12,7 @@ fn bulks(parts: &[&str]) -> Vec<Reply> {
 }
 
 /// Sends the subscribe or unsubscribe command `line`, and reads `name_count` confirmations, one for each
-/// channel or pattern. Returns the subscription count in the last confirmation.
+/// channel or pattern. Returns the number of subscriptions that the last confirmation reports.
 fn update_subscriptions(client: &mut Client, line: &str, name_count: usize) -> i64 {
     client.send_raw(format!("{line}\r\n").as_bytes()).unwrap();
     let command = line.split(' ').next().unwrap().to_lowercase();
@@ -32,10 +32,10 @@ fn next_message(client: &mut Client) -> Vec<Reply> {
 }
 
 #[test]
-fn a_message_reaches_subscribers_at_every_node() {
+fn a_message_reaches_subscribers_on_every_node() {
     let cluster = Cluster::start(3);
     let (mut subscribers, mut publishers) = (cluster.clients(), cluster.clients());
-    // One subscriber uses RESP2.
+    // The first subscriber keeps using RESP2, and the other two switch to RESP3.
     subscribers[1..].iter_mut().for_each(|client| drop(client.run("HELLO 3")));
     for subscriber in &mut subscribers {
         assert_eq!(update_subscriptions(subscriber, "SUBSCRIBE news other", 2), 2);
@@ -75,9 +75,9 @@ fn a_message_reaches_subscribers_at_every_node() {
 
 /// A channel name hashes to a slot like a key, and the replicas of that slot track which nodes have
 /// subscribers. With a replication factor of one, the publisher's node is not the replica of most channels,
-/// so their messages must pass through another node.
+/// so the messages on those channels must pass through another node.
 #[test]
-fn messages_of_one_connection_and_channel_arrive_in_order_across_nodes() {
+fn messages_from_one_connection_to_one_channel_arrive_in_order_across_nodes() {
     let mut rounds = HashMap::new();
     publish_in_order("1", |channel, round| {
         let next_round: &mut i32 = rounds.entry(channel.to_string()).or_default();
@@ -88,7 +88,7 @@ fn messages_of_one_connection_and_channel_arrive_in_order_across_nodes() {
 }
 
 #[test]
-fn messages_of_one_connection_arrive_in_order_if_every_node_is_a_replica() {
+fn messages_from_one_connection_arrive_in_order_across_channels_if_every_node_is_a_replica() {
     let mut received = 0;
     publish_in_order("3", |channel, round| {
         assert_eq!((channel, round), (&*format!("channel-{}", received % 12), received / 12));
@@ -97,8 +97,9 @@ fn messages_of_one_connection_arrive_in_order_if_every_node_is_a_replica() {
     assert_eq!(received, 480);
 }
 
-/// Publishes a mix of long and short messages on one node, round-robin to twelve channels. Calls `on_message`
-/// with the channel and round number of each message that a subscriber on another node receives.
+/// Publishes a mix of long and short messages through one node, in 40 rounds. Each round sends one message to
+/// each of twelve channels. Calls `on_message` with the channel and round number of each message that a
+/// subscriber on another node receives.
 fn publish_in_order(replication_factor: &str, mut on_message: impl FnMut(&str, i32)) {
     let cluster = Cluster::start_with(3, &["--replication-factor", replication_factor]);
     let (mut subscriber, publisher) = (cluster.client(0), cluster.client(2));
@@ -150,8 +151,8 @@ fn messages_are_delivered_while_a_node_is_down_and_after_it_restarts() {
     cluster.nodes[1].restart();
     let mut restarted = cluster.nodes[1].client_when_ready();
     cluster.wait_until_ready();
-    // The restarted node cannot miss a subscriber: until a peer has announced its subscriptions again, the
-    // node sends every message to that peer.
+    // The restart has erased the node's knowledge of its peers' subscriptions, but no subscriber misses a
+    // message: the node sends every message to a peer until that peer has announced its subscriptions again.
     restarted.run("PUBLISH news back");
     restarted.run("PUBLISH other-news back");
     let mut received = Vec::new();
@@ -229,7 +230,7 @@ fn a_frozen_node_does_not_block_publishers() {
         assert_eq!(
             next_message(&mut clients[1]),
             bulks(&["message", "news", "x"]),
-            "the frozen node's messages must be queued"
+            "messages for the frozen node must be delivered after it resumes"
         );
     }
 }
@@ -279,7 +280,7 @@ fn a_resp2_subscriber_may_only_change_its_subscriptions() {
 }
 
 #[test]
-fn a_slow_subscriber_is_disconnected_and_others_miss_no_message() {
+fn a_slow_subscriber_is_disconnected_and_other_subscribers_miss_no_message() {
     let limit = "pubsub 4mb 0 0";
     let cluster = Cluster::start_with(2, &["--client-output-buffer-limit", limit]);
     let (mut slow, mut fast) = (cluster.client(0), cluster.client(0));
@@ -377,7 +378,7 @@ fn keyspace_notifications_from_every_node_arrive_once() {
 }
 
 #[test]
-fn expiry_notifications_do_not_depend_on_the_sweeper_backlog() {
+fn every_expired_key_causes_a_notification_even_if_the_expiry_sweeper_rarely_runs() {
     const KEYS: usize = 12_000;
     let cluster =
         Cluster::start_with(1, &["--notify-keyspace-events", "Ex", "--ttl-sweep-interval", "86400"]);

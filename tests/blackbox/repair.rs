@@ -1,5 +1,5 @@
-//! `GYRE REPAIR` and `gyre repair`: an operator starts anti-entropy on demand, and the status reports its
-//! completion.
+//! `GYRE REPAIR` and `gyre repair`: an operator starts anti-entropy on demand, and `gyre repair status` shows
+//! when it has completed. A *session* is one run of anti-entropy between two nodes.
 
 use serde_json::Value;
 
@@ -33,10 +33,10 @@ fn a_manual_repair_runs_anti_entropy_and_reports_its_completion() {
     assert!(peers.iter().all(|peer| peer["oldest-unverified-seconds"].as_u64() < Some(60)), "{after:#}");
     let completed = |status: &Value| status["completed"].as_u64().unwrap();
     let sessions: u64 = (0..3).map(|index| completed(&repair(&cluster, index, &["status"]))).sum();
-    assert!(sessions >= 3, "each of the three pairs must complete a session: {sessions}");
+    assert!(sessions >= 3, "each of the three pairs of nodes must complete a session: {sessions}");
 
-    // First repair one slot on all of its replicas, which takes three sessions. Then repair all slots of node
-    // 0, which takes one session with each of its two peers.
+    // First repair one slot on all of its replicas, which takes one session for each of the three pairs of
+    // replicas. Then repair all slots of node 0, which takes one session with each of its two peers.
     repair(&cluster, 0, &["--slot", "77"]);
     repair(&cluster, 0, &[]);
     let sessions_afterward: u64 = (0..3).map(|index| completed(&repair(&cluster, index, &["status"]))).sum();
@@ -57,7 +57,7 @@ fn invalid_repair_arguments_are_rejected() {
     ] {
         assert_eq!(client.run(line).error(), error, "{line}");
     }
-    // A single node has no peers to repair with.
+    // A single node has no peers, so there is nothing to repair.
     assert_eq!(client.run("GYRE REPAIR ALL"), Reply::ok());
     let status =
         eventually("the repair status is available", || Ok::<Reply, ()>(client.run("GYRE REPAIR STATUS")));

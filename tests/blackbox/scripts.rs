@@ -42,7 +42,7 @@ fn evalsha_works_on_every_node_after_an_eval_on_one_node() {
 }
 
 #[test]
-fn a_script_from_eval_outlives_the_node_that_ran_it() {
+fn a_script_sent_with_eval_stays_cached_after_the_node_that_ran_it_is_killed() {
     let mut cluster = Cluster::start(3);
     assert_eq!(cluster.client(0).call(&[b"EVAL", b"return 1", b"0"]), Reply::Integer(1));
     let cached = || cluster.client(1).info("memory", "number_of_cached_scripts");
@@ -52,7 +52,7 @@ fn a_script_from_eval_outlives_the_node_that_ran_it() {
 }
 
 #[test]
-fn eval_caches_a_bounded_number_of_scripts_and_none_that_does_not_compile() {
+fn eval_caches_a_bounded_number_of_scripts_and_only_those_that_compile() {
     let cluster = Cluster::start(1);
     let mut client = cluster.client(0);
     for _ in 0..2 {
@@ -93,7 +93,7 @@ fn an_endless_script_is_visible_on_every_node_and_ends_when_its_client_disconnec
 }
 
 #[test]
-fn an_endless_script_ends_when_its_user_is_deleted_or_it_times_out() {
+fn an_endless_script_ends_when_it_times_out_or_when_its_acl_user_is_deleted() {
     let cluster = Cluster::start(1);
     let (mut admin, mut app) = (cluster.client(0), cluster.client(0));
     admin.run("ACL SETUSER app on >p ~* &* +@all");

@@ -76,8 +76,8 @@ fn a_node_with_another_cluster_name_cannot_join() {
     assert_cannot_join(&mut cluster, &["--cluster-name", "theirs"], "this node to \"theirs\"");
 }
 
-/// Asserts that a node with `flags` and the cluster's seeds is rejected: it logs `reason`, serves no
-/// requests, and does not become a member.
+/// Starts a node with `flags` and with the members of `cluster` as its seeds. Asserts that the node is
+/// rejected: it logs `reason`, serves no requests, and does not become a member.
 fn assert_cannot_join(cluster: &mut Cluster, flags: &[&str], reason: &str) {
     let dir = tempfile::tempdir().unwrap();
     let mut outsider = Node::new(dir.path(), "stranger");
@@ -90,6 +90,8 @@ fn assert_cannot_join(cluster: &mut Cluster, flags: &[&str], reason: &str) {
     cluster.wait_until_ready();
 }
 
+/// A malicious web page can make a browser send an HTTP request to the Redis port. The node must not run the
+/// lines of such a request as inline commands.
 #[test]
 fn a_web_page_cannot_run_commands() {
     let dir = tempfile::tempdir().unwrap();

@@ -2,8 +2,8 @@
 //! siblings, and node crashes.
 //!
 //! A causal context *covers* the values that `VC.GET` returned with it, and a write with that context
-//! replaces exactly those values. A *plain* command or value is one that does not use a context, as with
-//! `SET`.
+//! replaces exactly those values. A *plain* command is one that takes no context, such as `SET`, and a
+//! *plain* value is one that such a command has written.
 
 use crate::support::cart::{CartCluster, NetworkEvent, Side, run_cart_example};
 use crate::support::{Client, Cluster, Reply};
@@ -85,7 +85,7 @@ fn siblings_expire_independently() {
 }
 
 #[test]
-fn an_invalid_or_foreign_context_is_rejected_with_a_specific_error() {
+fn a_context_that_is_invalid_or_belongs_to_another_key_is_rejected_with_a_specific_error() {
     let cluster = Cluster::start(3);
     let client = &mut cluster.client(0);
     set(client, "k", "", "v");
@@ -185,7 +185,7 @@ fn a_plain_value_becomes_a_sibling_unless_the_context_covers_it() {
 }
 
 #[test]
-fn replies_match_in_resp2_and_resp3_and_the_command_table_lists_the_commands() {
+fn vc_get_replies_alike_in_resp2_and_resp3_and_the_command_table_lists_the_vc_commands() {
     let cluster = Cluster::start(1);
     let client = &mut cluster.client(0);
     set(client, "k", "", "v");

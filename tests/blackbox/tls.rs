@@ -19,7 +19,7 @@ struct TlsNode {
     port: u16,
     authority: CertificateAuthority,
     node_identity: CertificateFiles,
-    // Declared after the node, so that it is dropped after it.
+    // This field is declared last, so that the directory is deleted only after the node has been stopped.
     _dir: tempfile::TempDir,
 }
 
@@ -47,7 +47,7 @@ impl TlsNode {
 }
 
 #[test]
-fn clients_need_a_certificate_unless_it_is_optional() {
+fn tls_auth_clients_determines_whether_clients_need_a_certificate() {
     let server = TlsNode::start(&["--tls-auth-clients", "yes"]);
     let other = CertificateAuthority::new(server.authority.file().with_file_name("other"));
     let (foreign, expired) = (other.issue("foreign"), server.authority.issue_until("expired", 2020));
@@ -99,14 +99,15 @@ fn large_values_and_pipelines_work_over_tls() {
     let value = "0123456789abcdef".repeat(1 << 20);
     let set = format!("*3\r\n$3\r\nSET\r\n$4\r\nlong\r\n${}\r\n{value}", value.len());
     eventually_equals("the value is written", &"+OK".to_string(), || connect().request(&set).unwrap());
-    // The replies exceed all intermediate buffers, and the client reads them only after sending all requests.
+    // The replies are too large to fit in the TLS and socket buffers, and the client reads them only after
+    // sending all requests.
     let response = connect().request_until_close(&format!("{}QUIT\r\n", "GET long\r\n".repeat(5))).unwrap();
     let reply = format!("${}\r\n{value}\r\n", value.len());
     assert!(response == format!("{}+OK\r\n", reply.repeat(5)), "{} bytes", response.len());
 }
 
 #[test]
-fn certificates_are_renewed_under_load() {
+fn certificates_can_be_renewed_under_load() {
     let server = TlsNode::start(&["--tls-auth-clients", "yes"]);
     let client = server.authority.issue("client");
     let connect = || TlsClient::connect(server.port, &server.authority, Some(&client)).unwrap();
@@ -141,8 +142,9 @@ fn certificates_are_renewed_under_load() {
             if reply_count.load(Ordering::Relaxed) > before + 10 { Ok(()) } else { Err(()) }
         });
         fs::write(&renewed.cert, good).unwrap();
-        // A new certificate without its key is rejected and changes nothing. One `CONFIG SET` with both files
-        // switches them atomically.
+        // A `CONFIG SET` that names a new certificate but not the matching private key is rejected and
+        // changes nothing. A `CONFIG SET` that names both files replaces the certificate and the key
+        // atomically.
         let other = server.authority.issue("other");
         let (cert, key) = (path_text(&other.cert), path_text(&other.key));
         let error = connect().request(&format!("CONFIG SET tls-cert-file {cert}")).unwrap();
@@ -237,7 +239,7 @@ fn missing_or_mismatched_tls_files_prevent_startup() {
     };
     assert!(startup_error(&[]).contains("TLS needs tls-cert-file"));
     let without_ca = &authority.flags(&one)[..4];
-    assert!(startup_error(without_ca).contains("TLS needs tls-ca-cert-file, or tls-auth-clients no"));
+    assert!(startup_error(without_ca).contains("TLS needs tls-ca-cert-file, unless tls-auth-clients is no"));
     let mismatched = CertificateFiles { cert: one.cert.clone(), key: other.key };
     let text = startup_error(&authority.flags(&mismatched));
     assert!(text.contains("tls-cert-file and tls-key-file: "), "{text}");

@@ -2,10 +2,10 @@
 //! data is never resurrected, not even by a node that was down long enough to become an expired member.
 //!
 //! The grace period (`tombstone-grace`), the minimum age of a tombstone before it can be purged, is ten
-//! seconds here instead of three days. Purging still takes much longer than that, because two delays cannot
-//! be shortened further. Replicas check only every ten seconds whether the GC watermark can advance. And
-//! after it has advanced, they purge rows only after another anti-entropy session, which must start at least
-//! twenty seconds later.
+//! seconds here instead of three days. A tombstone is nevertheless purged much later than that, because of
+//! two delays that no setting can shorten further. First, replicas check only every ten seconds whether the
+//! GC watermark can advance. Second, after the watermark has advanced, they purge rows only after another
+//! anti-entropy session, which must start at least twenty seconds later.
 
 use std::time::{Duration, Instant};
 
@@ -22,8 +22,8 @@ const FLAGS: &[&str] = &[
     "100000",
     "--ttl-sweep-interval",
     "1",
-    // Tombstone GC must know the age of each member's oldest hint. Members publish that age only once in
-    // sixty gossip intervals, so the interval is shortened.
+    // Tombstone GC must know the age of each member's oldest hint. Members publish that age only once every
+    // sixty gossip intervals, so these tests shorten the gossip interval.
     "--gossip-interval",
     "250",
     // The hint window, the maximum age of a hint, is shorter than the grace period, as it is by default.
@@ -31,7 +31,7 @@ const FLAGS: &[&str] = &[
     "5",
 ];
 const GRACE: Duration = Duration::from_secs(10);
-/// How long a test waits for tombstones to be purged. It is sufficient for a busy machine.
+/// How long a test waits for tombstones to be purged. This is long enough even on a busy machine.
 const PURGE_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The output of `gyre status` for node `index`.
@@ -82,7 +82,7 @@ fn delete_all(client: &mut Client, key_numbers: std::ops::Range<usize>) {
     assert!(client.pipeline(&lines).iter().all(|reply| *reply == Reply::Integer(1)));
 }
 
-/// Asserts that these keys are absent through every node, whichever replica serves the read.
+/// Asserts that the keys with these numbers do not exist, by reading them through every node at level ONE.
 fn assert_absent(cluster: &Cluster, key_numbers: std::ops::Range<usize>) {
     for mut client in cluster.clients() {
         client.run("CONSISTENCY READ ONE");
@@ -133,8 +133,8 @@ fn deleted_and_expired_keys_are_purged_from_every_disk_and_can_be_written_again(
 }
 
 #[test]
-fn a_down_node_blocks_tombstone_gc_and_resurrects_no_key() {
-    // Two of the four nodes go down. The other two are not a majority, so they cannot declare the down nodes
+fn nodes_that_are_down_block_tombstone_gc_and_resurrect_no_key_when_they_return() {
+    // Two of the four nodes go down. The other two are not a majority, so they cannot mark the down nodes as
     // expired members.
     let mut cluster = Cluster::start_with(4, FLAGS);
     let mut client = cluster.client(0);
@@ -182,7 +182,7 @@ fn a_node_down_for_longer_than_the_grace_period_expires_and_rejoins_empty() {
     cluster.nodes[2].kill();
     cluster.wait_until_marked_down(&[2]);
     delete_all(&mut client, 0..300);
-    // The other two nodes declare node 2 an expired member, and purge the tombstones without waiting for it.
+    // The other two nodes mark node 2 as an expired member, and purge the tombstones without waiting for it.
     wait_until_purged(&cluster, &[0, 1], 300);
     let expired_members = |cluster: &Cluster| {
         let nodes = status(cluster, 0)["nodes"].as_array().unwrap().clone();

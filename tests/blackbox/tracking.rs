@@ -82,10 +82,11 @@ fn a_write_through_any_node_sends_one_invalidation() {
     assert_eq!(reader.run("PING").1, [""; 0]);
 }
 
-/// Clients with a connection pool rely on this order: they write through one connection, and then immediately
-/// check through another connection whether a cache entry is still valid.
+/// Clients with a connection pool rely on the invalidation being sent before the write is acknowledged: they
+/// write through one connection, and then immediately check through another connection whether a cache entry
+/// is still valid.
 #[test]
-fn a_write_through_the_same_node_invalidates_before_it_is_acknowledged() {
+fn a_write_through_the_same_node_as_the_reader_sends_its_invalidation_before_its_reply() {
     let cluster = Cluster::start(3);
     let mut readers: Vec<TrackingClient> = (0..8).map(|_| TrackingClient::connect(&cluster, 0, "")).collect();
     let mut writers: Vec<Client> = (0..4).map(|_| cluster.client(0)).collect();
@@ -99,7 +100,7 @@ fn a_write_through_the_same_node_invalidates_before_it_is_acknowledged() {
             [format!("SET k {round}"), format!("GETSET k {round}"), format!("MSET k {round} other 1")];
         writers[round % 4].run(&writes[round % 3]);
         for reader in &mut readers {
-            // Any invalidation sent so far arrives before the reply to this request.
+            // Any invalidation sent so far arrives before the reply to this `PING`.
             assert_eq!(reader.run("PING").1, ["k"], "round {round}");
         }
     }
@@ -108,7 +109,7 @@ fn a_write_through_the_same_node_invalidates_before_it_is_acknowledged() {
 /// A transaction runs on the primary of its first key. The test uses 40 different first keys, so that each
 /// node runs some of the transactions.
 #[test]
-fn a_transaction_invalidates_its_keys_before_its_reply_on_any_primary() {
+fn a_transaction_sends_its_invalidations_before_its_reply_whichever_node_runs_it() {
     let cluster = Cluster::start(3);
     let (mut reader, mut writer) = (TrackingClient::connect(&cluster, 0, ""), cluster.client(0));
     for number in 0..40 {
@@ -119,7 +120,7 @@ fn a_transaction_invalidates_its_keys_before_its_reply_on_any_primary() {
     }
 }
 
-/// The Go client rueidis fills its cache by reading inside transactions.
+/// The Go client library `rueidis` fills its cache by reading inside transactions.
 #[test]
 fn keys_read_by_transactions_and_scripts_are_tracked() {
     let cluster = Cluster::start(3);
@@ -160,15 +161,15 @@ fn broadcast_mode_invalidates_keys_that_the_client_has_not_read() {
     let expected = ["cart:2", "cart:expiring", "user:1", "user:3", "user:4"].map(String::from).into();
     let mut invalidated = BTreeSet::new();
     eventually_equals("exactly the matching keys are invalidated", &expected, || {
-        // If a peer is slow to report its writes, the node invalidates all keys as a precaution. Ignore such
-        // invalidations.
+        // If a peer is slow to report its writes, the reader's node invalidates all keys as a precaution.
+        // Ignore such invalidations.
         invalidated.extend(reader.run("PING").1.into_iter().filter(|key| key != "*"));
         invalidated.clone()
     });
 }
 
 #[test]
-fn an_expired_key_is_invalidated_in_time() {
+fn a_key_is_invalidated_soon_after_it_expires() {
     let cluster = Cluster::start(3);
     let (mut reader, mut writer) = (TrackingClient::connect(&cluster, 0, ""), cluster.client(1));
     writer.run("SET k 1 PX 300");
@@ -250,7 +251,7 @@ fn invalidations_can_be_redirected_to_another_connection() {
 }
 
 #[test]
-fn a_resp3_redirect_needs_no_subscription_and_reports_a_closed_target() {
+fn a_resp3_redirect_needs_no_subscription_and_the_client_is_told_when_the_target_disconnects() {
     let cluster = Cluster::start(2);
     let (mut reader, mut other, mut writer) = (cluster.client(0), cluster.client(0), cluster.client(1));
     other.run("HELLO 3");
@@ -281,7 +282,7 @@ fn next_push(client: &mut Client) -> Vec<Reply> {
 }
 
 #[test]
-fn tracking_applies_to_commands_pipelined_directly_after_it() {
+fn client_tracking_on_applies_to_commands_pipelined_directly_after_it() {
     let cluster = Cluster::start(1);
     for lines in [
         "CLIENT TRACKING ON OPTIN\r\nCLIENT CACHING YES\r\nGET k",

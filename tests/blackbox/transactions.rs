@@ -9,7 +9,7 @@ fn call(client: &mut Client, args: &[&str]) -> Reply {
     client.call(&args.iter().map(|arg| arg.as_bytes()).collect::<Vec<_>>())
 }
 
-/// Sums all accounts in one transaction.
+/// Reads all accounts in one transaction, and returns the sum of their balances.
 fn total_balance(client: &mut Client, accounts: usize) -> i64 {
     client.run("MULTI");
     (0..accounts).for_each(|account| drop(client.run(&format!("GET account{account}"))));
@@ -98,7 +98,7 @@ fn contending_msets_all_succeed_and_are_never_partially_visible() {
     });
 }
 
-/// The total number of peer requests that the nodes have served.
+/// The total number of requests that the nodes have received from each other and served.
 fn peer_requests_served(cluster: &Cluster) -> i64 {
     let served_by =
         |mut client: Client| client.info("gyre", "replica_requests_served").parse::<i64>().unwrap();
@@ -120,8 +120,8 @@ fn a_script_needs_few_peer_requests_however_many_commands_it_calls() {
         (0..RUNS).for_each(|_| run(&mut client));
         peer_requests_served(&cluster) - before
     });
-    // For each script, the two other replicas receive three messages each: prepare, commit and unlock. If the
-    // client's node is not the primary, forwarding the script takes a seventh message.
+    // For each script, the primary sends three messages to each of the two other replicas: prepare, commit
+    // and unlock. If the client's node is not the primary, forwarding the script takes a seventh message.
     let min_cost = costs.min().unwrap();
     assert!(min_cost <= 7 * RUNS, "{min_cost} messages for {RUNS} scripts");
 }
@@ -157,7 +157,7 @@ fn watch_prevents_lost_updates_across_nodes() {
 }
 
 #[test]
-fn each_element_wakes_one_blocked_client_in_the_cluster() {
+fn each_pushed_element_goes_to_exactly_one_blocked_client_in_the_cluster() {
     const PER_CLIENT: usize = 40;
     let cluster = Cluster::start(3);
     let elements: Vec<String> = thread::scope(|scope| {
@@ -235,10 +235,11 @@ fn a_loaded_script_runs_on_every_node_and_can_be_killed_from_any_node() {
     assert_eq!(clients[2].run("GET x"), Reply::Null, "the killed script's write must be discarded");
 }
 
-/// Regression test: a blocked client that was woken by both of its keys used to wake the next two blocked
-/// clients at once. In about one of 200 rounds, the client that had blocked last was then served out of turn.
+/// Regression test: after a blocked client has been served, the next client in the queue is woken. If pushes
+/// to both of its keys had woken the first client, the next two clients used to be woken at once. In about
+/// one in 200 rounds, the client that had blocked last was then served out of turn.
 #[test]
-#[ignore = "needs a machine that does not stall: make nightly"]
+#[ignore = "sensitive to timing on a busy machine; run by `make nightly`"]
 fn clients_blocked_on_two_keys_are_served_in_fifo_order() {
     let cluster = Cluster::start(3);
     let mut producer = cluster.client(0);
@@ -251,9 +252,9 @@ fn clients_blocked_on_two_keys_are_served_in_fifo_order() {
             let blocked = format!("blocked_clients:{count}\r");
             assert!((0..100_000).any(|_| producer.run("INFO clients").text().contains(&blocked)));
         }
-        // Blocked clients wait in a queue on the key's primary. This command pushes nothing, but it reaches
-        // the primary after the clients' requests to join that queue. So its reply shows that all three
-        // clients are queued.
+        // Blocked clients wait in a queue on the key's primary. The `RPUSHX` pushes nothing, because the list
+        // does not exist, but it reaches the primary after the clients' requests to join that queue. So its
+        // reply shows that all three clients are queued.
         assert_eq!(producer.run(&format!("RPUSHX {one} 0")), Reply::Integer(0));
         for command in ["MULTI", &format!("RPUSH {one} 1 2"), &format!("RPUSH {other} 3"), "EXEC"] {
             producer.run(command);
@@ -314,7 +315,7 @@ fn a_transaction_may_call_the_function_that_it_has_loaded() {
 }
 
 #[test]
-fn commands_pipelined_after_a_transaction_do_not_affect_its_connection_state() {
+fn hello_and_select_pipelined_after_a_transaction_take_effect_only_after_it() {
     let cluster = Cluster::start(3);
     for node in 0..3 {
         for (requests, expected) in [
@@ -333,10 +334,11 @@ fn commands_pipelined_after_a_transaction_do_not_affect_its_connection_state() {
     assert!(client.run("CLIENT INFO").text().contains(" db=2 "));
 }
 
-/// Node 2 misses writes to keys of which it is a replica, and in some cases the primary. A stale replica
-/// rejects a transaction, and the quorum reads of the retries may never query and repair that replica. The
-/// transactions must succeed without waiting for anti-entropy, which is disabled, or for hinted handoff,
-/// which is slowed down.
+/// Node 2 misses writes to 300 keys. It is a replica of all these keys, and the primary of some. A replica
+/// that is stale for one of a transaction's keys rejects the transaction. Retrying with quorum reads might
+/// never help, because read repair updates only the replicas that a read queries. The transactions must
+/// nevertheless succeed, without waiting for anti-entropy, which is disabled, or for hinted handoff, which is
+/// slowed down.
 #[test]
 fn a_transaction_repairs_a_primary_that_has_missed_a_write() {
     let mut cluster = Cluster::start_with(3, &["--repair-interval", "0", "--hint-replay-rate", "1"]);
@@ -354,7 +356,7 @@ fn a_transaction_repairs_a_primary_that_has_missed_a_write() {
 }
 
 #[test]
-fn a_transaction_commits_on_a_large_collection_that_the_row_cache_does_not_keep() {
+fn a_transaction_on_a_large_collection_commits_even_if_the_row_cache_is_disabled() {
     let cluster = Cluster::start_with(3, &["--row-cache-size", "0"]);
     let mut client = cluster.client(0);
     let elements: String = (0..5_000).map(|element| format!(" {element}")).collect();

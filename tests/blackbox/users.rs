@@ -1,11 +1,11 @@
-//! ACL users are cluster-wide: a change of their rules takes effect on every node immediately. A node also
+//! ACL users are cluster-wide: a change to their rules takes effect on every node immediately. A node also
 //! enforces the rules after a restart, even if it cannot reach any other node.
 
 use crate::support::{Client, Cluster, Reply, eventually, eventually_equals};
 
 const DENIED: &str = "NOPERM No permissions to access a key";
 
-/// A connection to each node, as user `app` with `password`.
+/// Opens a connection to each node, and logs in on each as the user `app` with `password`.
 fn logged_in(cluster: &Cluster, password: &str) -> Vec<Client> {
     let mut clients = cluster.clients();
     for client in &mut clients {
@@ -15,7 +15,7 @@ fn logged_in(cluster: &Cluster, password: &str) -> Vec<Client> {
 }
 
 #[test]
-fn acl_rules_set_on_one_node_apply_on_all() {
+fn acl_rules_set_on_one_node_apply_on_all_nodes() {
     let cluster = Cluster::start(3);
     let mut admin = cluster.client(0);
     assert_eq!(admin.run("ACL SETUSER app on >p ~app:* +@all -@dangerous"), Reply::ok());
@@ -33,7 +33,7 @@ fn acl_rules_set_on_one_node_apply_on_all() {
 }
 
 #[test]
-fn transactions_and_scripts_are_authorized_on_any_primary() {
+fn acl_rules_apply_to_transactions_and_scripts_whichever_node_runs_them() {
     let cluster = Cluster::start(3);
     let mut admin = cluster.client(0);
     admin.run("ACL SETUSER app on >p ~app:* +@all");
@@ -103,7 +103,7 @@ fn an_isolated_node_enforces_the_acl_after_a_restart() {
     assert_eq!(client.run("GET k").error(), "NOAUTH Authentication required.");
     assert_eq!(client.run("AUTH app p"), Reply::ok());
     assert!(client.run("GET k").error().starts_with("UNAVAILABLE"));
-    // The node applies ACL changes again as soon as it can reach its peers.
+    // The ACL rules can be changed through the node again as soon as it can reach its peers.
     cluster.nodes[0].restart();
     cluster.nodes[1].restart();
     eventually("a quorum is available again", || match client.run("ACL SETUSER default on") {

@@ -1,5 +1,5 @@
-//! `WAIT` counts the replicas that have a connection's writes, for every kind of write command and whichever
-//! node executed the command.
+//! `WAIT` counts the replicas that have a connection's writes. The count must be correct for every kind of
+//! write command, no matter which node has executed the command.
 
 use std::time::{Duration, Instant};
 
@@ -25,8 +25,8 @@ const WRITES: &[&[&str]] = &[
     &["VC.SET @  v"],
 ];
 
-/// Sends `requests`, with `@` replaced by `key`, and asserts that none of them fails. Two spaces in a row
-/// enclose an empty argument.
+/// Sends `requests`, with `@` replaced by `key`, and asserts that none of them fails. In a request, two
+/// consecutive spaces stand for an empty argument.
 fn write(client: &mut Client, requests: &[&str], key: &str) {
     let lines: Vec<String> = requests.iter().map(|request| request.replace('@', key)).collect();
     let encoded = |line: &String| encode(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
@@ -50,7 +50,8 @@ fn replica_nodes(cluster: &Cluster, client: &mut Client, key: &str) -> Vec<usize
     replicas.iter().map(index).collect()
 }
 
-/// A hash tag whose replicas satisfy the predicate.
+/// Finds a hash tag whose keys are stored on suitable nodes. `predicate` receives the result of
+/// [`replica_nodes`] for a candidate tag, and returns whether those nodes are suitable.
 fn tag_with(cluster: &Cluster, predicate: impl Fn(&[usize]) -> bool) -> String {
     let mut client = cluster.client(0);
     (0..)
@@ -59,10 +60,12 @@ fn tag_with(cluster: &Cluster, predicate: impl Fn(&[usize]) -> bool) -> String {
         .unwrap()
 }
 
-/// One test case (connection, key and requests) for each of `nodes` and each kind of write.
+/// One test case for each combination of a node in `nodes` and an entry of [`WRITES`]. A case consists of a
+/// connection to the node, a key with the hash tag `tag`, and the entry's requests.
 fn cases(cluster: &Cluster, nodes: &[usize], tag: &str) -> Vec<(Client, String, &'static [&'static str])> {
     let mut setup = cluster.client(0);
-    // Write the script and the lists to all replicas, before the test freezes or kills a node.
+    // The cluster stores a script when `EVAL` first runs it. Store the script of `WRITES`, and the `@:full`
+    // lists, on all replicas before the test freezes or kills a node.
     setup.run("CONSISTENCY ALL");
     write(&mut setup, &["EVAL redis.call('set',KEYS[1],1) 1 @"], tag);
     let mut cases = Vec::new();
@@ -77,7 +80,7 @@ fn cases(cluster: &Cluster, nodes: &[usize], tag: &str) -> Vec<(Client, String, 
 }
 
 #[test]
-fn a_frozen_replica_is_counted_only_after_it_has_thawed() {
+fn wait_counts_a_frozen_replica_only_after_it_has_resumed() {
     let cluster = Cluster::start_with(3, &["--request-timeout-ms", "60000", "--stall-timeout-ms", "50000"]);
     // `primary` is the primary of the keys, and `other` forwards commands to it. Each of the three nodes
     // takes the role of `frozen` once.
@@ -120,7 +123,7 @@ fn wait_counts_all_replicas_after_many_contended_writes() {
 }
 
 #[test]
-fn writes_at_one_reach_the_two_replicas_that_are_up() {
+fn writes_at_level_one_reach_the_two_replicas_that_are_up() {
     let mut cluster = Cluster::start(3);
     let cases = cases(&cluster, &[0, 1], &tag_with(&cluster, |replica_nodes| replica_nodes[0] == 0));
     cluster.nodes[2].kill();
@@ -154,7 +157,7 @@ fn wait_ignores_non_replicas_and_counts_a_fallback() {
 }
 
 #[test]
-fn a_frozen_primary_does_not_delay_wait_and_a_timed_out_write_counts_no_replica() {
+fn wait_is_not_delayed_by_a_frozen_primary_and_returns_zero_after_a_write_to_it_times_out() {
     let cluster = Cluster::start_with(3, &["--request-timeout-ms", "3000", "--stall-timeout-ms", "2500"]);
     let key = tag_with(&cluster, |replica_nodes| replica_nodes[0] == 2);
     let [mut earlier, mut increment, mut transaction] = [0, 0, 1].map(|node| cluster.client(node));
@@ -173,7 +176,7 @@ fn a_frozen_primary_does_not_delay_wait_and_a_timed_out_write_counts_no_replica(
 }
 
 #[test]
-fn wait_in_a_transaction_counts_no_replica_for_its_uncommitted_writes() {
+fn wait_in_a_transaction_returns_zero_because_the_writes_are_not_committed_yet() {
     let cluster = Cluster::start(1);
     let replies = cluster.client(0).pipeline(&["MULTI", "SET k v", "WAIT 1 0", "EXEC"].map(String::from));
     assert_eq!(replies[3], Reply::Array(vec![Reply::ok(), Reply::Integer(0)]));

@@ -1,4 +1,5 @@
-//! SCAN, KEYS, DBSIZE and FLUSHDB cover the keys of the whole cluster, from any node.
+//! Tests that SCAN, KEYS, DBSIZE and FLUSHDB cover the keys of the whole cluster, whichever node receives the
+//! command.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +26,7 @@ fn scan(client: &mut Client, options: &str) -> BTreeMap<String, usize> {
 }
 
 #[test]
-fn scan_returns_every_key_once_from_every_node_even_with_one_down() {
+fn scan_on_any_node_returns_every_key_once_even_while_a_node_is_down() {
     let mut cluster = Cluster::start(3);
     let lines: Vec<String> = (0..KEYS).map(|key| format!("SET scan:{key} v")).collect();
     assert!(cluster.client(0).pipeline(&lines).iter().all(|reply| *reply == Reply::ok()));
@@ -50,7 +51,7 @@ fn scan_skips_deleted_expired_and_flushed_keys_in_one_call_even_after_a_restart(
     let empty = Reply::Array(vec![Reply::bulk("0"), Reply::Array(Vec::new())]);
     let check = |cluster: &Cluster, cause: &str| {
         for client in &mut cluster.clients() {
-            eventually_equals(&format!("{cause}: one call finds nothing"), &empty, || client.run("SCAN 0"));
+            eventually_equals(&format!("after {cause}, SCAN is empty"), &empty, || client.run("SCAN 0"));
             assert_eq!(client.run("DBSIZE"), Reply::Integer(0));
             assert_eq!(client.run("RANDOMKEY"), Reply::Null);
         }
@@ -95,7 +96,7 @@ fn info_reports_keys_per_database_and_keyspace_hits() {
 }
 
 #[test]
-fn scan_returns_all_stable_keys_despite_concurrent_writes() {
+fn scan_returns_all_unchanged_keys_while_other_keys_are_added_and_deleted() {
     let cluster = Cluster::start(3);
     let (mut scanner, mut writer) = (cluster.client(0), cluster.client(1));
     let lines: Vec<String> = (0..300).map(|key| format!("SET stays:{key} v")).collect();
@@ -130,7 +131,7 @@ fn flushdb_empties_one_database_on_all_nodes() {
     assert_eq!(clients[0].run("GET k:0"), Reply::Null);
     // FLUSHDB replies once a quorum has applied it. The third node may not have applied it yet, so DBSIZE may
     // briefly still count the old keys.
-    eventually("no key is counted", || match clients[0].run("DBSIZE") {
+    eventually("DBSIZE is 0", || match clients[0].run("DBSIZE") {
         Reply::Integer(0) => Ok(()),
         other => Err(other),
     });

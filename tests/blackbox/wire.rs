@@ -3,7 +3,7 @@
 use crate::support::{Client, Cluster, Reply, eventually_equals};
 
 #[test]
-fn malformed_requests_get_redis_errors_and_a_closed_connection() {
+fn a_malformed_request_gets_the_same_error_as_in_redis_and_closes_the_connection() {
     let cluster = Cluster::start(1);
     let cases: [(&[u8], &str); 10] = [
         (b"*2147483648\r\n", "invalid multibulk length"),
@@ -74,13 +74,14 @@ fn a_command_may_have_more_than_a_million_arguments() {
 }
 
 #[test]
-fn the_string_size_limit_of_the_coordinator_applies() {
+fn strings_are_limited_by_the_proto_max_bulk_len_of_the_node_that_receives_the_command() {
     const LONG_VALUE_BYTES: usize = (512 << 20) + 1;
     let cluster = Cluster::start(3);
     let (mut client, mut other) = (cluster.client(0), cluster.client(1));
     let expected_error = Reply::Error("ERR string exceeds maximum allowed size (proto-max-bulk-len)".into());
     assert_eq!(client.run("CONFIG SET proto-max-bulk-len 1mb"), Reply::ok());
-    // Each node is the primary of some of these keys.
+    // Only node 0 has the lower limit. Each node is the primary of some of these keys, so the loop shows that
+    // the limit comes from the node that receives the command, and not from the primary that runs it.
     for key in 0..10 {
         assert_eq!(client.run(&format!("SETRANGE k{key} 1048575 x")), Reply::Integer(1 << 20));
         assert_eq!(client.run(&format!("APPEND k{key} x")), expected_error);

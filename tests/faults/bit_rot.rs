@@ -1,4 +1,5 @@
-//! Bit rot on one node's disk: no client reads corrupt data, and the node salvages its store while it runs.
+//! Tests with bit rot on one node's disk. No client may read corrupt data, and the node must salvage its
+//! store without being restarted.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
@@ -66,8 +67,8 @@ fn flipped_bits_are_repaired_from_other_replicas_while_the_node_runs() {
     cluster.nodes[2].restart();
     cluster.wait_until_ready();
     // Corrupt the file while the node is down. A running node counts its keys in the background, which loads
-    // the file's blocks into the block cache. It would then keep reading the intact cached blocks, and never
-    // notice the corruption.
+    // the file's blocks into the block cache. If the file were corrupted after that, the node would keep
+    // reading the intact cached blocks, and never notice the corruption.
     cluster.nodes[2].kill();
     flip_bits(&largest_sst_file(&cluster.nodes[2].store_dir()), &[10, 40, 70]);
     cluster.nodes[2].restart();
@@ -97,10 +98,10 @@ fn flipped_bits_are_repaired_from_other_replicas_while_the_node_runs() {
         }
     }
     assert!(cluster.nodes[2].is_running());
-    // Bypass output capture: these numbers are the result of the run.
+    // Write to standard error directly, so that the measurements are shown even if the test passes.
     let _ = writeln!(
         io::stderr(),
-        "\nthree blocks of a file of {KEYS} keys were corrupted: replicas converged {:.1} s after the first read\n",
+        "\nthree blocks of a file that holds {KEYS} keys were corrupted: replicas converged {:.1} s after the first read\n",
         elapsed.as_secs_f64()
     );
 }

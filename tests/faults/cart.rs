@@ -1,4 +1,5 @@
-//! The Dynamo shopping cart: both sides of a network partition add different items, and no item is lost.
+//! Tests the shopping cart example of the Dynamo paper: clients on the two sides of a network partition add
+//! different items to the same cart, and no item is lost.
 
 use crate::network::Network;
 use crate::processes::PRODUCTION_TIMEOUTS;
@@ -9,8 +10,8 @@ use crate::verify::pending_hints;
 /// `LEFT` and `RIGHT` are the indices of the nodes on the two sides of the partition.
 const LEFT: &[usize] = &[0, 1];
 const RIGHT: &[usize] = &[2, 3, 4];
-/// The number of keys that `wait_until_serving` tries on each node. Each key uses a new connection, so that
-/// the requests reach all of the node's workers.
+/// The number of keys that `wait_until_serving` tries on each node. Each key is tried on a new connection, so
+/// that the requests reach all of the node's workers.
 const PROBES: usize = 20;
 
 struct PartitionedCluster<'a> {
@@ -51,9 +52,8 @@ impl CartCluster for PartitionedCluster<'_> {
 }
 
 impl PartitionedCluster<'_> {
-    /// Waits until every worker of every node has detected the partition. A request that is sent before then
-    /// may time out. That would fail the test, because the cart example, unlike a real client, does not
-    /// retry.
+    /// Waits until every worker of every node has detected the partition. A request that is sent earlier may
+    /// time out, which would fail the test, because the cart example, unlike a real client, does not retry.
     fn wait_until_serving(&self) {
         for node in &self.cluster.nodes {
             eventually_equals("both sides serve requests", &PROBES, || {

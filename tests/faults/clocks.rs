@@ -13,7 +13,7 @@ use crate::processes::{PRODUCTION_TIMEOUTS, groups_at_one_and_quorum};
 use crate::report::verify_and_report;
 use crate::support::{Cluster, Node, Reply, eventually, eventually_equals};
 
-/// The number of operations that each group completes between two steps of a scenario.
+/// The number of operations that each group of clients completes between two steps of a scenario.
 const OPERATIONS_PER_STEP: u64 = 60;
 /// The node whose clock is wrong.
 const SKEWED_NODE: usize = 1;
@@ -44,7 +44,7 @@ impl FakeClock {
         };
         if let Some(problem) = problem.or_else(|| (!cfg!(target_os = "linux")).then(|| "not Linux".into())) {
             let name = std::thread::current().name().unwrap_or_default().to_string();
-            // Bypass output capture, so that the skip is visible.
+            // Write to standard error directly, so that the test harness does not hide the warning.
             let _ = writeln!(
                 io::stderr(),
                 "\n*** SKIPPED {name}: cannot build the fake clock library ({problem}).\n*** This test requires Linux and a C compiler.\n"
@@ -86,9 +86,10 @@ fn cluster(clock: &FakeClock) -> Cluster {
     })
 }
 
-/// Waits until the node with the wrong clock reports `state`. The state is `agreed` if its clock matches
-/// those of the majority, `outvoted` if it uses the majority's time instead, and `unconfirmed` if its clock
-/// has jumped and too few peers are reachable to confirm the new time.
+/// Waits until the node with the wrong clock reports `state`. The state is `agreed` if the node's clock
+/// matches the clocks of most nodes, `outvoted` if the node ignores its own clock and uses the time of that
+/// majority, and `unconfirmed` if the node's clock has jumped and too few peers are reachable to confirm the
+/// new time.
 fn wait_for_clock_state(cluster: &Cluster, state: &str) {
     let mut client = cluster.client(SKEWED_NODE);
     eventually_equals("the node reports the expected clock state", &state.to_string(), || {
@@ -109,7 +110,7 @@ fn no_acknowledged_write_is_lost_when_a_clock_jumps_an_hour_back_and_forth() {
             progress.wait_for(OPERATIONS_PER_STEP);
         }
         // Kill the node with the wrong clock, so that its clients fail over to other nodes. The writes that
-        // they make there must still supersede the ones that the killed node coordinated.
+        // the clients then make must still supersede the writes that the killed node coordinated.
         cluster.nodes[SKEWED_NODE].kill();
         progress.wait_for(OPERATIONS_PER_STEP);
         clock.set_offset_seconds(-3_600);
@@ -125,7 +126,7 @@ fn no_acknowledged_write_is_lost_when_a_clock_jumps_an_hour_back_and_forth() {
 }
 
 #[test]
-fn a_wrong_clock_is_reported_by_its_node_and_its_peers_and_does_not_expire_keys() {
+fn a_wrong_clock_is_reported_by_the_node_and_its_peers_and_does_not_make_keys_expire_early() {
     let dir = tempfile::tempdir().unwrap();
     let Some(clock) = FakeClock::new(dir.path()) else { return };
     let cluster = cluster(&clock);
@@ -141,8 +142,8 @@ fn a_wrong_clock_is_reported_by_its_node_and_its_peers_and_does_not_expire_keys(
     cluster.nodes[SKEWED_NODE].wait_for_log("ms ahead of those of most members");
     cluster.nodes[0].wait_for_log("a peer's wall clock is");
     assert_eq!(correct.status("clock"), "agreed");
-    // Write a key with a TTL of one minute through each of the two nodes. Both nodes must find both keys, and
-    // report the correct TTL.
+    // Write one key through the node with the wrong clock and another through a node with a correct clock,
+    // each with a TTL of one minute. Both nodes must find both keys, and report the correct TTL.
     assert_eq!(correct.run("SET from-correct v EX 60"), Reply::ok());
     assert_eq!(skewed.run("SET from-skewed v EX 60"), Reply::ok());
     for client in [&mut skewed, &mut correct] {
@@ -156,7 +157,8 @@ fn a_wrong_clock_is_reported_by_its_node_and_its_peers_and_does_not_expire_keys(
     }
 }
 
-/// A single node trusts its own clock, but never assigns a version below one that it has acknowledged.
+/// A node without peers trusts its own clock, but never gives a write a lower version than that of a write
+/// that it has already acknowledged.
 #[test]
 fn a_single_node_keeps_versions_monotonic_when_its_clock_is_set_back_during_a_restart() {
     let dir = tempfile::tempdir().unwrap();
@@ -195,19 +197,20 @@ fn the_idle_timeout_is_unaffected_by_clock_jumps() {
 }
 
 #[test]
-fn a_node_whose_messages_are_rejected_still_learns_the_clocks_of_its_peers() {
+fn a_node_whose_messages_are_rejected_still_learns_the_time_from_its_peers() {
     let dir = tempfile::tempdir().unwrap();
     let Some(clock) = FakeClock::new(dir.path()) else { return };
     let mut cluster = cluster(&clock);
     cluster.nodes.iter_mut().for_each(Node::kill);
     // With its peers down, the node has to trust its own clock, which is an hour ahead. When the clock is
     // then corrected, no peer can confirm the new time, so the node stays an hour ahead. Once the peers have
-    // restarted, they reject its messages for that reason.
+    // restarted, they reject the node's messages, because the timestamps in those messages are too far in the
+    // future.
     clock.set_offset_seconds(3_600);
     cluster.nodes[SKEWED_NODE].restart();
     let mut client = cluster.nodes[SKEWED_NODE].client_when_ready();
     client.run("CONSISTENCY ONE");
-    eventually_equals("a timestamp is issued", &Reply::ok(), || client.run("SET key value"));
+    eventually_equals("the node accepts a write", &Reply::ok(), || client.run("SET key value"));
     clock.set_offset_seconds(0);
     wait_for_clock_state(&cluster, "unconfirmed");
     [0, 2].into_iter().for_each(|index| cluster.nodes[index].restart());

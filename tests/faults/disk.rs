@@ -1,4 +1,5 @@
-//! Full disks: reads and deletes keep working, and writes fail with an explanation until space is freed.
+//! Tests with a full disk. Reads and deletes must keep working, and other writes must fail with an error that
+//! names the cause, until space is freed.
 
 use std::cell::RefCell;
 use std::fs::{self, File};
@@ -13,9 +14,9 @@ use crate::support::{Client, Cluster, Node, Reply, eventually, eventually_equals
 /// The start of the error with which a node rejects a write because its disk is full.
 const MISCONF: &str = "MISCONF the disk is full";
 const VALUE_BYTES: usize = 100_000;
-/// The disk is small, so the memtables are small too, and so are the SST files to which they are flushed.
-/// Compacting a few such files then needs less space than `disk-reserve`, the free space below which a node
-/// rejects writes.
+/// The flags of a node with a small disk. They make RocksDB's memtables small, and thus also the SST files to
+/// which the memtables are flushed. Compacting a few such files then needs less space than `disk-reserve`,
+/// the free space below which a node rejects writes.
 const FLAGS: [&str; 4] = ["--memtable-size", "4mb", "--disk-reserve", "40mb"];
 
 /// A dedicated file system for one node's store.
@@ -31,7 +32,7 @@ impl SmallDisk {
             return Some(SmallDisk(dir));
         }
         let name = std::thread::current().name().unwrap_or_default().to_string();
-        // Bypass output capture, so that the skip is visible.
+        // Write to standard error directly, so that the test harness does not hide the warning.
         let _ = writeln!(io::stderr(), "\n*** SKIPPED {name}: mounting a file system requires root.\n");
         None
     }
@@ -95,7 +96,8 @@ fn assert_rejected(client: &mut Client, line: &str) {
     assert!(matches!(&reply, Reply::Error(error) if error.starts_with(MISCONF)), "{line}: {reply:?}");
 }
 
-/// Writes keys starting at `first` until a write is rejected. Returns the number of the rejected key.
+/// Writes numbered keys, starting with number `first`, until a write is rejected. Returns the number of the
+/// rejected key.
 fn write_until_full(client: &mut Client, first: usize) -> usize {
     for number in first..first + 100_000 {
         let reply = set(client, number);
@@ -125,13 +127,13 @@ fn assert_values(client: &mut Client, numbers: impl Iterator<Item = usize>) {
 }
 
 #[test]
-fn a_full_disk_rejects_only_writes_until_space_is_freed() {
+fn a_node_with_a_full_disk_serves_reads_but_rejects_writes_until_space_is_freed() {
     let Some((_dir, mut node, disk, mut client)) = start_on_small_disk(100) else { return };
     let first_rejected = write_until_full(&mut client, 0);
     assert!(first_rejected > 200, "{first_rejected}");
     assert_values(&mut client, 0..first_rejected);
-    // Compaction starts now and frees some space. Keep taking that space with filler files, until writes are
-    // rejected consistently.
+    // The node now starts a compaction, which frees some space. Keep filling the freed space with filler
+    // files, until more than 100 writes in a row have been rejected.
     let mut fillers = Vec::new();
     let mut rejections = 0;
     eventually("the disk stays full", || {
@@ -176,7 +178,7 @@ fn a_full_disk_rejects_only_writes_until_space_is_freed() {
 }
 
 /// Deleted data leaves the disk only through compaction, which itself needs space to rewrite the remaining
-/// data. That must work although the disk is nearly full.
+/// data. Compaction must succeed even though the disk is nearly full.
 #[test]
 fn deleting_keys_frees_disk_space() {
     let Some((_dir, _node, _disk, mut client)) = start_on_small_disk(160) else { return };
@@ -188,15 +190,15 @@ fn deleting_keys_frees_disk_space() {
     assert_values(&mut client, 0..11);
     let first_rejected = write_until_full(&mut client, first_rejected);
     assert_eq!(client.run("FLUSHALL"), Reply::ok());
-    eventually_equals("a flush frees disk space", &Reply::ok(), || set(&mut client, first_rejected));
+    eventually_equals("FLUSHALL frees disk space", &Reply::ok(), || set(&mut client, first_rejected));
     assert_eq!(client.run("DBSIZE"), Reply::Integer(1));
 }
 
 #[test]
-fn other_nodes_accept_the_writes_of_a_node_with_a_full_disk() {
+fn writes_succeed_on_the_other_replicas_while_one_node_has_a_full_disk() {
     let disk = RefCell::new(None);
-    // A hint is replayed only after all requests that were in flight when it was created have timed out. A
-    // short request timeout therefore keeps the test fast.
+    // A hint is delivered only once the request timeout has passed for all requests that were in flight when
+    // the hint was created. A short request timeout therefore keeps the test fast.
     let flags = [&FLAGS[..], &["--request-timeout-ms", "5000"]].concat();
     let mut cluster = Cluster::start_with_builder(3, &flags, |index, dir, name| {
         let node = Node::new(dir, name);
@@ -227,7 +229,7 @@ fn other_nodes_accept_the_writes_of_a_node_with_a_full_disk() {
     // The node whose disk was full receives the writes that it missed, and can then serve all keys alone.
     let hints_command = "GYRE HINTS";
     for client in &mut clients[..2] {
-        eventually("hints are replayed", || {
+        eventually("hints are delivered", || {
             let targets = client.run(hints_command).field("targets").cloned().unwrap().array();
             if targets.is_empty() { Ok(()) } else { Err(targets) }
         });

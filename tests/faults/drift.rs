@@ -1,5 +1,5 @@
-//! Diverged replicas: a node misses many writes while hints are disabled, and anti-entropy alone makes the
-//! replicas converge.
+//! Tests the repair of replicas that have drifted apart: a node misses many writes while hints are disabled,
+//! and anti-entropy alone makes the replicas converge.
 
 use std::io::{self, Write};
 use std::thread;
@@ -12,8 +12,7 @@ const KEYS: usize = 200_000;
 const UPDATED_KEYS: usize = 100_000;
 const DELETED_KEYS: usize = 10_000;
 const KEYS_PER_PIPELINE: usize = 1_000;
-/// The repair rate in records per second. At the default rate, which is a tenth of this, the repair would
-/// take ten times as long.
+/// The repair rate in records per second. It is ten times the default rate, so that the test finishes sooner.
 const REPAIR_RATE: &str = "20000";
 /// How long the test waits for anti-entropy to finish. This is enough even on a busy machine.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(300);
@@ -41,7 +40,8 @@ fn integer_field(reply: &Reply, name: &str) -> i64 {
     reply.field(name).cloned().map_or(0, Reply::integer)
 }
 
-/// The bytes and rows that anti-entropy on `nodes` has sent since those nodes started.
+/// The number of bytes and the number of rows that anti-entropy on `nodes` has sent since those nodes
+/// started.
 fn repair_traffic(cluster: &Cluster, nodes: &[usize]) -> (i64, i64) {
     let sum = |name: &str| nodes.iter().map(|&node| integer_field(&status(cluster, node), name)).sum();
     (sum("bytes-sent"), sum("rows-sent"))
@@ -60,8 +60,8 @@ fn is_anti_entropy_idle(cluster: &Cluster) -> bool {
 /// Waits until anti-entropy has finished on all nodes, and returns how long it took.
 fn wait_for_anti_entropy(cluster: &Cluster) -> Duration {
     let started = Instant::now();
-    // Only every few seconds does a node check whether any slot is marked for repair. Anti-entropy therefore
-    // counts as finished only once it has been idle for longer than that.
+    // A node checks for slots that are marked for repair only every few seconds. Anti-entropy therefore
+    // counts as finished only once it has been idle for longer than the interval between two such checks.
     let mut idle_since: Option<Instant> = None;
     while idle_since.is_none_or(|since| since.elapsed() < Duration::from_secs(7)) {
         assert!(
@@ -107,11 +107,11 @@ fn anti_entropy_alone_repairs_a_node_that_missed_110_000_writes() {
     for n in (0..DELETED_KEYS).step_by(31) {
         assert_eq!(restarted.run(&format!("GET {}", key((UPDATED_KEYS + n) * 17 % KEYS))), Reply::Null);
     }
-    // Bypass output capture: these numbers are the result of the run.
+    // Write to standard error directly, so that the measurements are shown even if the test passes.
     let _ = writeln!(
         io::stderr(),
         "\n{UPDATED_KEYS} of {KEYS} keys were updated and {DELETED_KEYS} deleted while a node was down, without hints; replicas converged \
-         {:.1} s after its restart (at {REPAIR_RATE} records/s), {rows} rows and {bytes} bytes sent by all nodes\n",
+         {:.1} s after the node restarted (at {REPAIR_RATE} records/s); the nodes sent {rows} rows and {bytes} bytes in total\n",
         elapsed.as_secs_f64()
     );
     assert!(rows <= i64::try_from((UPDATED_KEYS + DELETED_KEYS) * 11 / 10 + 100).unwrap(), "{rows} rows");

@@ -1,5 +1,5 @@
-//! A node that is frozen (stopped with SIGSTOP) delays the clients of other nodes by at most about one
-//! second. Requests that are in flight get a reply within that second, and later requests succeed.
+//! Tests that a node that is frozen (stopped with SIGSTOP) delays the clients of other nodes by at most about
+//! one second. Requests that are in flight get a reply within that second, and later requests succeed.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -14,11 +14,11 @@ use crate::support::{Client, Cluster, Reply};
 pub(crate) const DETECTION_TIME_MAX: Duration = Duration::from_millis(1_800);
 /// How long the node stays frozen: too short for gossip to mark it down.
 const FREEZE_DURATION: Duration = Duration::from_secs(8);
-/// The number of operations that each group completes between two steps of a scenario.
+/// The number of operations that each group of clients completes between two steps of a scenario.
 const OPERATIONS_PER_STEP: u64 = 60;
 
 #[test]
-fn a_frozen_node_delays_clients_of_other_nodes_by_about_a_second() {
+fn a_frozen_node_delays_clients_of_other_nodes_by_at_most_about_a_second() {
     let mut cluster = Cluster::start_with(3, PRODUCTION_TIMEOUTS);
     let others = [addresses(&cluster)[0], addresses(&cluster)[2]];
     let group =
@@ -35,12 +35,12 @@ fn a_frozen_node_delays_clients_of_other_nodes_by_about_a_second() {
         cluster.wait_until_ready();
         progress.wait_for(OPERATIONS_PER_STEP);
     });
-    verify_and_report("SIGSTOP, other nodes' clients", &mut cluster, groups)
+    verify_and_report("SIGSTOP of a node without clients", &mut cluster, groups)
         .assert_low_latency(&failure_free_period);
 }
 
-/// The node freezes while no client sends any request. Its peers must detect that anyway, so that even the
-/// first command afterward succeeds.
+/// The node freezes while no client sends any request. Its peers must nevertheless detect the freeze, so that
+/// even the first command that a client sends afterward succeeds.
 #[test]
 fn a_node_that_froze_while_idle_causes_no_failed_command() {
     let cluster = Cluster::start_with(3, PRODUCTION_TIMEOUTS);

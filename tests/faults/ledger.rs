@@ -1,5 +1,5 @@
-//! A *ledger* is what the load generator's clients note during a test run: which writes were acknowledged,
-//! which have an unknown outcome, and when operations succeeded.
+//! A *ledger* is the log that the load generator's clients keep during a test run. It records which writes
+//! were acknowledged, which have an unknown outcome, and when operations succeeded.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -18,8 +18,8 @@ pub(crate) struct Register {
     /// The newest value that was sent, regardless of the outcome.
     pub(crate) attempted: u64,
     /// Whether the client has stopped writing this key, which it does after a write got no reply. A frozen
-    /// node may execute that write at any time, and give it a newer version than later writes. If the client
-    /// kept writing, the key's final value could therefore not be checked.
+    /// node may execute that write whenever it resumes, and so overwrite later writes. If the client kept
+    /// writing, the test could not tell such an overwrite from a lost write.
     pub(crate) is_retired: bool,
 }
 
@@ -38,7 +38,7 @@ impl Register {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Counter {
     pub(crate) acknowledged: u64,
-    /// Increments that were acknowledged or have an unknown outcome.
+    /// The number of increments that were acknowledged or have an unknown outcome.
     pub(crate) attempted: u64,
 }
 
@@ -77,11 +77,12 @@ pub(crate) struct Ledger {
     /// The number of acknowledged operations, including reads.
     pub(crate) acknowledged: u64,
     pub(crate) failures: Failures,
-    /// Operations that failed on every retry and on every node.
+    /// The number of operations that the client gave up on, because every attempt failed, on every node.
     pub(crate) abandoned: u64,
-    /// Reads that returned less than a value previously acknowledged to the same client.
+    /// The number of reads that returned a lower number than the same client had already written
+    /// successfully.
     pub(crate) stale_reads: u64,
-    /// Replies that no fault explains.
+    /// Descriptions of the replies that were invalid for their command, and that no fault can explain.
     pub(crate) unexpected_replies: Vec<String>,
     /// The time at which each successful operation ended.
     pub(crate) succeeded_at: Vec<Instant>,

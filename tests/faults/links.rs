@@ -10,11 +10,11 @@ use crate::processes::{PRODUCTION_TIMEOUTS, groups_at_one_and_quorum};
 use crate::report::verify_and_report;
 use crate::switch::LinkCondition;
 
-/// Partition durations: one shorter and one longer than the timeout after which peers close a silent
-/// connection.
+/// `SHORT_PARTITION` is shorter, and `LONG_PARTITION` is longer, than the timeout after which a node closes a
+/// connection on which nothing arrives.
 const SHORT_PARTITION: Duration = Duration::from_secs(5);
 const LONG_PARTITION: Duration = Duration::from_secs(15);
-/// The number of operations that each group completes between two steps of a scenario.
+/// The number of operations that each group of clients completes between two steps of a scenario.
 const OPERATIONS_PER_STEP: u64 = 60;
 
 /// Runs three nodes under load, injects a network fault, and heals it after `duration`.
@@ -59,7 +59,7 @@ fn dropping_outbound_packets_of_a_node_loses_no_acknowledged_write() {
     });
 }
 
-/// Applies `condition` between all nodes until every group has completed `operations` operations.
+/// Applies `condition` between all nodes until every group of clients has completed `operations` operations.
 fn run_degraded(scenario: &str, condition: LinkCondition, operations: u64) {
     let Some(network) = Network::start(3) else { return };
     let mut cluster = network.cluster(PRODUCTION_TIMEOUTS);

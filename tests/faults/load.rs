@@ -15,11 +15,12 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// How long a client retries one operation before it gives up.
 const OPERATION_TIME_MAX: Duration = Duration::from_secs(10);
 /// The pause between two operations of a client, so that the load does not saturate a two-core machine.
-/// Otherwise requests would fail because of the overload, and not because of the injected fault.
+/// Without the pause, requests would fail because of overload, and not because of the injected fault.
 const THINK_TIME: Duration = Duration::from_millis(5);
 /// The delay before a retry.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// The number of [`Register`] keys that a client writes round-robin.
+/// The number of *registers* that a client writes round-robin. Here a register is a string key that only one
+/// client writes (see [`Register`]).
 const REGISTERS: usize = 20;
 /// The number of counters that the clients of a group increment round-robin.
 const COUNTERS: usize = 20;
@@ -42,9 +43,9 @@ impl Level {
     }
 }
 
-/// A client's workload. Increments are forwarded to the key's primary, so faults affect them differently than
-/// plain reads and writes. Each workload runs in separate clients, so that a blocked increment does not hide
-/// the availability of reads and writes.
+/// A client's workload. Increments are forwarded to the key's primary, so faults do not affect them in the
+/// same way as plain reads and writes. Each workload has its own clients, so that an increment that is
+/// blocked does not make reads and writes appear unavailable too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LoadKind {
     /// SET and GET.
@@ -52,7 +53,7 @@ pub(crate) enum LoadKind {
     /// INCR.
     Counters,
     /// SET NX, APPEND and DEL. The resulting values are not verified, because a key may briefly have two
-    /// primaries.
+    /// primaries, which can overwrite each other's updates.
     ReadModifyWrites,
 }
 
@@ -80,7 +81,8 @@ pub(crate) struct ClientGroup {
 }
 
 impl ClientGroup {
-    /// Creates a register group and a counter group for each of `levels`, each with one client per node.
+    /// Creates two groups for each of `levels`: one that writes and reads registers, and one that increments
+    /// counters. Each group has one client per node.
     pub(crate) fn for_levels(levels: &[Level], nodes: &[SocketAddr]) -> Vec<ClientGroup> {
         let group =
             |level, kind| ClientGroup { side: "", level, kind, clients: nodes.len(), nodes: nodes.to_vec() };
@@ -100,7 +102,8 @@ impl ClientGroup {
         format!("{} {}", self.counter_key_prefix(), self.side).trim().replace(' ', "-")
     }
 
-    /// The prefix of the group's counter keys. Groups on different sides increment the same counters.
+    /// The prefix of the group's counter keys. It does not include `side`, so groups on different sides of a
+    /// partition increment the same counters.
     fn counter_key_prefix(&self) -> String {
         format!("{} {}", self.level.name(), self.kind.name()).replace([' ', ','], "-").to_lowercase()
     }
@@ -114,18 +117,18 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// Waits until every group has had `count` more operations acknowledged.
+    /// Waits until every group has completed `count` more operations successfully.
     pub(crate) fn wait_for(&self, count: u64) {
         let current = || self.acknowledged.iter().map(|group| group.load(Ordering::Relaxed));
         let before: Vec<u64> = current().collect();
-        eventually(&format!("every group has {count} more operations acknowledged"), || {
+        eventually(&format!("every group completes {count} more operations"), || {
             let more: Vec<u64> = current().zip(&before).map(|(current, before)| current - before).collect();
             if more.iter().all(|more| *more >= count) { Ok(()) } else { Err(more) }
         });
     }
 }
 
-/// Stops the load when fault injection returns or panics.
+/// Stops the clients when the function that injects the faults returns or panics.
 struct StopOnDrop<'a>(&'a Progress);
 
 impl Drop for StopOnDrop<'_> {
@@ -166,7 +169,7 @@ pub(crate) fn run(groups: &[ClientGroup], inject_faults: impl FnOnce(&Progress))
 /// How one attempt ended.
 enum Attempt {
     Done(Reply),
-    /// Nothing was sent to any replica.
+    /// The coordinator replied `-UNAVAILABLE`, which means that it sent nothing to any replica.
     Rejected,
     /// The coordinator timed out. The write may have taken effect, but its version was assigned before the
     /// timeout, so it cannot supersede a later write.
@@ -292,8 +295,8 @@ impl<'a> LoadClient<'a> {
         });
     }
 
-    /// Reads one of the client's own registers. The client is the only writer, so it knows the lowest valid
-    /// value.
+    /// Reads one of the client's own registers. No other client writes the register, so this client knows
+    /// which values the read may return.
     fn read(&mut self, position: usize) {
         let line = format!("GET {}", self.registers[position].key);
         self.run_with_retries(&line, |client, attempt| {

@@ -10,8 +10,8 @@
 //!
 //! Scenarios with process faults ([`processes`]) run on the loopback interface. Scenarios with network faults
 //! run in network namespaces ([`network`]), which require root and Linux. If no namespace can be created,
-//! these scenarios print a warning and are skipped. Long scenarios are ignored by default; `make faults` runs
-//! all of them.
+//! these scenarios print a warning and are skipped. Long scenarios are marked `#[ignore]`; `make faults` runs
+//! all scenarios, including the long ones.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,

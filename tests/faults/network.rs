@@ -2,7 +2,8 @@
 //!
 //! Each node gets a namespace with one network device and its own address: 198.18.n.1, 198.18.n.2 and so on,
 //! where n identifies the network. RFC 2544 reserves these addresses for benchmarks. The test process is also
-//! a host on the network, and its clients reach every node, regardless of faults between the nodes.
+//! a host on the network, and the clients that it runs can reach every node, regardless of faults between the
+//! nodes.
 
 use std::fs;
 use std::io::{self, Write};
@@ -30,15 +31,15 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// Creates a network for `nodes` nodes. Prints a warning and returns `None` if the system does not permit
-    /// it.
+    /// Creates a network for `nodes` nodes. Prints a warning and returns `None` if the system does not allow
+    /// the namespaces or their devices to be created.
     pub(crate) fn start(nodes: usize) -> Option<Network> {
         remove_leftovers();
         match Network::try_start(nodes) {
             Ok(network) => Some(network),
             Err(reason) => {
                 let name = std::thread::current().name().unwrap_or_default().to_string();
-                // Bypass output capture, so that the skip is visible.
+                // Write to standard error directly, so that the test harness does not hide the warning.
                 let _ = writeln!(
                     io::stderr(),
                     "\n*** SKIPPED {name}: cannot create network namespaces ({reason}).\n*** This test requires Linux, \
@@ -130,8 +131,8 @@ impl Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
-        // The nodes have already stopped. Delete the devices first, so that threads reading from them fail
-        // immediately.
+        // The nodes have already stopped. Delete the devices before stopping the switch, so that the reads in
+        // which the switch's threads are blocked fail immediately, and the threads can exit.
         for name in &self.namespaces {
             log_cleanup_error(&ip(&["-n", name, "link", "delete", name]));
             log_cleanup_error(&ip(&["netns", "delete", name]));

@@ -12,8 +12,8 @@ use crate::support::{Cluster, Node, Reply};
 /// busy machine.
 pub(crate) const PRODUCTION_TIMEOUTS: &[&str] =
     &["--request-timeout-ms", "5000", "--stall-timeout-ms", "800"];
-/// The number of operations that each group completes between two steps of a scenario, so that there is load
-/// before, during and after a fault.
+/// The number of operations that each group of clients completes between two steps of a scenario, so that
+/// there is load before, during and after a fault.
 const OPERATIONS_PER_STEP: u64 = 60;
 
 pub(crate) fn addresses(cluster: &Cluster) -> Vec<SocketAddr> {
@@ -25,7 +25,7 @@ pub(crate) fn groups_at_one_and_quorum(cluster: &Cluster) -> Vec<ClientGroup> {
     ClientGroup::for_levels(&[Level::One, Level::StrictQuorum], &addresses(cluster))
 }
 
-/// Kills and restarts one node after another under load, `rounds` times.
+/// Kills and restarts one node in each of `rounds` rounds, while clients are running. The nodes take turns.
 fn kill_in_a_loop(rounds: usize) {
     let mut cluster = Cluster::start_with(3, PRODUCTION_TIMEOUTS);
     let groups = load::run(&groups_at_one_and_quorum(&cluster), |progress| {
@@ -98,12 +98,12 @@ pub(crate) fn rolling_restart(levels: &[Level]) -> Report {
 }
 
 #[test]
-fn a_rolling_restart_loses_no_write_and_stays_available_at_levels_one_and_quorum() {
+fn during_a_rolling_restart_the_cluster_stays_available_and_loses_no_write_at_levels_one_and_quorum() {
     rolling_restart(&[Level::One, Level::StrictQuorum]);
 }
 
 #[test]
-fn a_restarted_node_accepts_its_first_command() {
+fn the_first_command_sent_to_a_restarted_node_succeeds() {
     let mut cluster = Cluster::start_with(3, PRODUCTION_TIMEOUTS);
     for index in 0..6 {
         let node = &mut cluster.nodes[index % 3];

@@ -1,4 +1,5 @@
-//! The end of every scenario: verification, the result table, and the assertions that hold under every fault.
+//! The steps with which every scenario ends: verifying the writes, printing the result table, and asserting
+//! the properties that must hold under every fault.
 
 use std::io::{self, Write};
 use std::ops::Range;
@@ -9,18 +10,19 @@ use crate::load::Level;
 use crate::support::{Cluster, eventually_equals};
 use crate::verify::{Verdict, pending_hints, verify};
 
-/// The header of the result table. The columns `unavailable`, `timeout` and `connection` count failed
-/// attempts by cause, and `abandoned` counts the operations for which every retry failed. For `keys`,
-/// `diverged` and `lost`, see [`Verdict`].
+/// The header of the result table. A client makes several attempts at an operation if necessary, and the
+/// three columns of errors count the attempts that failed. For the columns about keys and lost writes, see
+/// [`Verdict`].
 const HEADER: &str = "\
-| scenario | level | commands | acknowledged | unavailable | timeout | connection | abandoned | keys | diverged | lost | \
-unavailable for, ms | slowest, ms |
+| scenario | level | commands | acknowledged operations | UNAVAILABLE errors | TIMEOUT errors | \
+connection errors | operations that failed every retry | keys verified | keys whose replicas differed | \
+lost writes | periods of unavailability (ms) | slowest operation (ms) |
 |---|---|---|---|---|---|---|---|---|---|---|---|---|";
 
 /// The longest time that a node may take to reply: one second, plus a margin for a busy machine.
 const REPLY_TIME_MAX: Duration = Duration::from_millis(1_800);
 
-/// The results of a scenario, per group.
+/// The results of a scenario, for each group of clients.
 pub(crate) struct Report {
     pub(crate) groups: Vec<(GroupLedger, Verdict)>,
 }
@@ -50,7 +52,7 @@ impl Report {
     /// any key and thus triggered read repair.
     pub(crate) fn assert_no_stale_replicas(&self) {
         for (group, verdict) in &self.groups {
-            assert_eq!(verdict.diverged, 0, "{}: replicas diverged until read repair", group.group.name());
+            assert_eq!(verdict.diverged, 0, "{}: hints left some replicas stale", group.group.name());
         }
     }
 }
@@ -70,13 +72,14 @@ pub(crate) fn verify_and_report(scenario: &str, cluster: &mut Cluster, groups: V
         .collect();
     let rows: Vec<String> =
         groups.iter().map(|(group, verdict)| table_row(scenario, group, verdict)).collect();
-    // Bypass output capture: these numbers are the result of the run.
+    // Write to standard error directly, so that the measurements are shown even if the test passes.
     let _ = writeln!(io::stderr(), "\n{HEADER}\n{}\n", rows.join("\n"));
     for (group, verdict) in &groups {
         let (name, ledger) = (group.group.name(), &group.ledger);
         assert!(verdict.lost.is_empty(), "{name}: lost {:#?}", verdict.lost);
         assert!(ledger.unexpected_replies.is_empty(), "{name}: {:#?}", ledger.unexpected_replies);
-        // Stale reads are allowed at ONE, and with sloppy quorums on both sides of a network partition.
+        // Only STRICT QUORUM rules out stale reads. They are allowed at ONE, and also at SLOPPY QUORUM, where
+        // the two sides of a network partition can each form a quorum.
         assert!(
             ledger.stale_reads == 0 || group.group.level != Level::StrictQuorum,
             "{name}: {} stale reads",

@@ -2,7 +2,7 @@
 
 use crate::switch::splitmix64;
 
-/// The same seed produces the same sequence on every platform.
+/// A pseudorandom generator. The same seed produces the same sequence on every platform.
 pub(crate) struct Rng {
     seed: u64,
     draws: u64,
@@ -13,13 +13,13 @@ impl Rng {
         Rng { seed, draws: 0 }
     }
 
-    /// A number in `0..bound`.
+    /// A random number in `0..bound`.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         self.draws += 1;
         splitmix64(self.seed ^ (self.draws << 32)) % bound
     }
 
-    /// An index into a slice of `length` items.
+    /// A random index into a slice of `length` items.
     pub(crate) fn index(&mut self, length: usize) -> usize {
         self.below(length as u64) as usize
     }

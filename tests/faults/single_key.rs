@@ -1,5 +1,5 @@
-//! Single-key guarantees at STRICT QUORUM: a later write replaces an earlier one, and a lock has at most one
-//! holder.
+//! Tests the guarantees for a single key at STRICT QUORUM: a later write replaces an earlier one, and a lock
+//! has at most one holder.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
@@ -9,14 +9,14 @@ use crate::clocks::FakeClock;
 use crate::processes::PRODUCTION_TIMEOUTS;
 use crate::support::{Client, Cluster, Node, Reply};
 
-/// The clock skew between nodes: almost the maximum allowed.
+/// The clock skew between nodes, which is just below the default limit (`max-clock-drift`).
 const SKEW_MS: i64 = 400;
 const CLIENTS: usize = 50;
 /// The TTL of the lock. It is longer than a node stays frozen, and longer than a DEL that got no reply can
 /// remain in flight. The lock therefore never expires while its holder may still release it.
 const LOCK_TTL_MS: u64 = 8_000;
 const FREEZE_DURATION: Duration = Duration::from_secs(2);
-/// The total duration of the lock workload.
+/// How long the clients compete for the lock.
 const LOAD_DURATION: Duration = Duration::from_secs(40);
 
 /// Starts `nodes` nodes with skewed clocks. Then, `attempts` times, sets a key through one node and
@@ -58,7 +58,7 @@ fn a_later_write_replaces_an_earlier_one_despite_clock_skew() {
 
 #[test]
 #[ignore = "takes minutes"]
-fn a_later_write_replaces_an_earlier_one_a_hundred_thousand_times() {
+fn a_later_write_replaces_an_earlier_one_in_each_of_100_000_attempts() {
     for nodes in [3, 5] {
         assert_eq!(count_lost_writes(nodes, 100_000), 0, "{nodes} nodes");
     }
@@ -115,11 +115,12 @@ impl Lock {
         self.times_acquired.fetch_add(1, Ordering::SeqCst);
         thread::sleep(Duration::from_millis(1));
         self.holder.store(0, Ordering::SeqCst);
-        // Do not retry a DEL with an unknown outcome: another client may hold the lock by then.
+        // Do not retry a DEL with an unknown outcome: if the first DEL has taken effect, another client may
+        // hold the lock by now, and a retry would delete that client's lock.
         match connection.try_run("DEL lock") {
             Ok(Reply::Integer(1)) => Some(connection),
             Ok(Reply::Integer(deleted)) => {
-                panic!("client {client} released the lock, but {deleted} keys were deleted")
+                panic!("client {client} held the lock, but its DEL deleted {deleted} keys")
             }
             _ => {
                 self.failed_commands.fetch_add(1, Ordering::SeqCst);
@@ -135,7 +136,7 @@ fn connect(address: std::net::SocketAddr) -> Option<Client> {
 }
 
 #[test]
-fn a_lock_has_one_holder_while_nodes_are_killed_and_frozen() {
+fn a_lock_has_at_most_one_holder_while_nodes_are_killed_and_frozen() {
     let mut cluster = Cluster::start_with(5, PRODUCTION_TIMEOUTS);
     let addresses: Vec<_> = cluster.nodes.iter().map(Node::address).collect();
     let lock = Lock::default();
@@ -169,8 +170,8 @@ fn a_lock_has_one_holder_while_nodes_are_killed_and_frozen() {
         }
         lock.is_done.store(true, Ordering::SeqCst);
     });
-    let (acquired, in_doubt) = (lock.times_acquired.into_inner(), lock.failed_commands.into_inner());
-    eprintln!("the lock was acquired {acquired} times; {in_doubt} commands failed or got no reply");
+    let (acquired, failures) = (lock.times_acquired.into_inner(), lock.failed_commands.into_inner());
+    eprintln!("the lock was acquired {acquired} times; {failures} commands failed or got no reply");
     assert!(acquired > 300, "the lock was acquired only {acquired} times");
 }
 
@@ -179,7 +180,8 @@ fn read_modify_writes_fail_over_from_a_frozen_primary() {
     const KEYS: usize = 60;
     let mut cluster = Cluster::start_with(3, PRODUCTION_TIMEOUTS);
     cluster.nodes[1].freeze();
-    // All requests are in flight before any node can detect the freeze.
+    // Send all requests before reading any reply, so that they are in flight before any node can detect the
+    // freeze.
     let mut connections: Vec<Client> =
         (0..KEYS).filter_map(|_| connect(cluster.nodes[0].address())).collect();
     for (key, connection) in connections.iter_mut().enumerate() {

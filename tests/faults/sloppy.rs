@@ -1,5 +1,5 @@
-//! Sloppy quorums: both sides of a network partition serve requests, and all hints are delivered after the
-//! partition heals.
+//! Tests that, with sloppy quorums, both sides of a network partition serve requests, and that all hints are
+//! delivered after the partition heals.
 
 use std::net::SocketAddr;
 use std::thread;
@@ -12,24 +12,24 @@ use crate::processes::{PRODUCTION_TIMEOUTS, rolling_restart};
 use crate::report::verify_and_report;
 use crate::verify::pending_hints;
 
-/// The number of operations that each group completes between two steps of a scenario.
+/// The number of operations that each group of clients completes between two steps of a scenario.
 const OPERATIONS_PER_STEP: u64 = 60;
-/// The number of operations that each group completes after all nodes have detected the partition.
+/// The number of operations that each group of clients completes while the network is partitioned.
 const OPERATIONS_DURING_PARTITION: u64 = 300;
 /// The minimum duration of the partition.
 const PARTITION_TIME_MIN: Duration = Duration::from_secs(8);
-/// For this long after it starts, a node rejects read-modify-writes that would need fallbacks to reach a
-/// quorum. See `docs/consistency.md`.
+/// The length of the period after startup in which a node rejects read-modify-writes that would need
+/// fallbacks to reach a quorum. See `docs/consistency.md`.
 const STARTUP_TIME: Duration = Duration::from_secs(3);
 
 #[test]
-fn a_rolling_restart_fails_no_operation_if_clients_switch_nodes() {
+fn no_operation_fails_during_a_rolling_restart_if_clients_switch_nodes() {
     let report = rolling_restart(&[Level::SloppyQuorum]);
     report.assert_no_stale_replicas();
     for (group, _) in &report.groups {
-        // Connections close when a node stops, but every reply is a success: a stopping node first announces
-        // its shutdown, then finishes the requests that it has received. (An increment may be rejected by a
-        // primary that has just started.)
+        // Clients lose their connections when a node stops, but no request times out, because a stopping node
+        // first announces its shutdown, and then finishes the requests that it has received. No SET or GET is
+        // rejected either. Only an increment may be rejected, by a primary that has just started.
         let failures = group.ledger.failures;
         assert_eq!(failures.timeout, 0, "{}", group.group.name());
         if group.group.kind == LoadKind::Registers {
@@ -40,7 +40,7 @@ fn a_rolling_restart_fails_no_operation_if_clients_switch_nodes() {
 
 #[test]
 fn both_sides_of_a_partition_serve_requests_and_deliver_their_hints_after_it_heals() {
-    const SIDES: [(&str, &[usize]); 2] = [("side of two", &[0, 1]), ("side of three", &[2, 3, 4])];
+    const SIDES: [(&str, &[usize]); 2] = [("two-node side", &[0, 1]), ("three-node side", &[2, 3, 4])];
     let Some(network) = Network::start(5) else { return };
     let mut cluster = network.cluster(PRODUCTION_TIMEOUTS);
     thread::sleep(STARTUP_TIME);

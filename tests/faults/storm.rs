@@ -1,5 +1,5 @@
-//! Combined faults: a seeded schedule of kills, freezes, partitions and packet loss on two of five nodes at a
-//! time.
+//! Tests with a *storm* of combined faults. In each round, a seeded schedule picks two of five nodes, and
+//! subjects each of them to a kill, a freeze, a partition or packet loss.
 
 use std::thread;
 use std::time::Duration;
@@ -45,7 +45,8 @@ fn inject(fault: Fault, node: usize, cluster: &mut Cluster, network: &Network) {
     }
 }
 
-/// Reverts a process fault. Does nothing for a network fault, because the caller heals all of those together.
+/// Reverts a process fault. Does nothing for a network fault, because the caller heals all network faults at
+/// once.
 fn revert(fault: Fault, node: usize, cluster: &mut Cluster) {
     match fault {
         Fault::Kill => cluster.nodes[node].restart(),
@@ -87,7 +88,7 @@ fn run_combined_faults(seed: u64, rounds: usize) {
         cluster.wait_until_ready();
         progress.wait_for(60);
     });
-    verify_and_report(&format!("storm of {rounds} rounds, seed {seed}"), &mut cluster, groups);
+    verify_and_report(&format!("{rounds} rounds of faults, seed {seed}"), &mut cluster, groups);
 }
 
 #[test]

@@ -20,15 +20,15 @@ use rustix::ioctl;
 const DELAYED_PACKETS_MAX: usize = 20_000;
 /// The largest packet that a device accepts.
 const PACKET_BYTES_MAX: usize = 65_536;
-/// The seed for packet loss.
+/// The seed of the pseudorandom choice of which packets to drop.
 const SEED: u64 = 7;
 
 /// The faults applied to one direction between two hosts.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct LinkCondition {
-    /// Drops all packets.
+    /// Whether all packets are dropped.
     pub(crate) cut: bool,
-    /// Dropped packets per thousand.
+    /// The number of packets that are dropped, out of every thousand.
     pub(crate) loss_per_mille: u64,
     /// The latency added to each packet.
     pub(crate) delay: Duration,
@@ -85,12 +85,13 @@ impl Switch {
         Switch { shared, threads }
     }
 
-    /// Applies `condition` to packets from `from` to `to`.
+    /// Applies `condition` to the packets that host `from` sends to host `to`.
     pub(crate) fn set_condition(&self, from: usize, to: usize, condition: LinkCondition) {
         self.shared.conditions.lock().unwrap()[from][to] = condition;
     }
 
-    /// Stops the switch. The devices must already be deleted.
+    /// Stops the switch. The caller must have deleted the devices, because the forwarding threads exit only
+    /// when reading from their device fails.
     pub(crate) fn stop(&mut self) {
         self.shared.stopping.store(true, Ordering::Relaxed);
         self.shared.delayed_packet_added.notify_all();

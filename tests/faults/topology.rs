@@ -10,13 +10,14 @@ use crate::report::{Report, verify_and_report};
 use crate::support::cluster::seeds;
 use crate::support::{Client, Cluster, Node, Reply, eventually_within};
 
-/// The number of operations that each group completes between two steps of a scenario.
+/// The number of operations that each group of clients completes between two steps of a scenario.
 const OPERATIONS_PER_STEP: u64 = 60;
-/// Clients per group.
+/// The number of clients in each group.
 const CLIENTS: usize = 3;
 /// How long the tests wait for a ring transition. A transition starts a few seconds after the membership has
-/// changed, and has two steps, `streaming` and `bridge`. Each step may wait half a minute for unresponsive
-/// nodes before it proceeds without them.
+/// changed, and has two steps: `streaming`, which copies the data to the new owners, and `bridge`, in which
+/// requests need a quorum of both the old and the new owners. Each step may wait half a minute for
+/// unresponsive nodes before it proceeds without them.
 const TRANSITION_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// The current transition step and the number of ring owners, according to node `index`.
@@ -33,8 +34,8 @@ fn ring_state(cluster: &Cluster, index: usize) -> (String, usize) {
     (step, nodes.iter().filter(is_owner).count())
 }
 
-/// The index of the node that proposes each step of a ring transition, which is the owner with the lowest
-/// node ID.
+/// The index of the *proposer*, the node that proposes each step of a ring transition to the other owners.
+/// The proposer is the owner with the lowest node ID.
 fn proposer(cluster: &Cluster) -> usize {
     let nodes = cluster.client(0).run("GYRE TOPOLOGY").field("nodes").cloned().map(Reply::array).unwrap();
     let text = |node: &Reply, field| node.field(field).cloned().map(Reply::text).unwrap();
@@ -66,7 +67,7 @@ fn wait_for_owners(cluster: &Cluster, index: usize, owners: usize) {
     });
 }
 
-/// Clients at ONE and at QUORUM, all through node `index`.
+/// Client groups at ONE and at STRICT QUORUM, whose clients all connect to node `index`.
 fn groups_connected_to(cluster: &Cluster, index: usize) -> Vec<ClientGroup> {
     let groups =
         ClientGroup::for_levels(&[Level::One, Level::StrictQuorum], &[cluster.nodes[index].address()]);
@@ -77,12 +78,12 @@ fn assert_no_failure(report: &Report) {
     for (group, _) in &report.groups {
         let failures = &group.ledger.failures;
         let failed = failures.unavailable + failures.timeout + failures.connection;
-        assert_eq!(failed, 0, "{}: operations failed without any fault", group.group.name());
+        assert_eq!(failed, 0, "{}: operations failed although no fault was injected", group.group.name());
     }
 }
 
 #[test]
-fn scaling_from_three_to_six_nodes_and_back_fails_no_operation() {
+fn no_operation_fails_while_scaling_from_three_to_six_nodes_and_back() {
     let mut cluster = Cluster::start_with(3, PRODUCTION_TIMEOUTS);
     let groups = load::run(&groups_connected_to(&cluster, 0), |progress| {
         progress.wait_for(OPERATIONS_PER_STEP);
@@ -142,7 +143,7 @@ fn a_dead_node_is_replaced_automatically() {
         cluster.nodes[2].kill();
         wait_for_owners(&cluster, 0, 3);
         progress.wait_for(OPERATIONS_PER_STEP);
-        // The node may rejoin with its existing data.
+        // A node that has been replaced is allowed to rejoin with its existing data.
         cluster.nodes[2].restart();
         wait_for_owners(&cluster, 0, 4);
         progress.wait_for(OPERATIONS_PER_STEP);
@@ -150,10 +151,10 @@ fn a_dead_node_is_replaced_automatically() {
     verify_and_report("a dead node is replaced and rejoins", &mut cluster, groups).assert_all_succeeded();
 }
 
-/// Two of three nodes lose their disks and restart with their old IDs. A majority of the nodes has then lost
-/// its Paxos state, so no ring transition can be decided until an operator forces the recovery.
+/// Two of three nodes lose their disks and restart with their old IDs. A majority of the nodes have then lost
+/// their Paxos state, so no ring transition can be decided until an operator forces the recovery.
 #[test]
-fn an_operator_can_recover_the_ring_after_a_majority_loses_its_disks() {
+fn an_operator_can_recover_the_ring_after_a_majority_of_the_nodes_lose_their_disks() {
     let mut cluster = Cluster::start_with(3, PRODUCTION_TIMEOUTS);
     let mut client = cluster.client(0);
     (0..500).for_each(|key| assert_eq!(client.run(&format!("SET k:{key} v")), Reply::ok()));
@@ -176,8 +177,8 @@ fn an_operator_can_recover_the_ring_after_a_majority_loses_its_disks() {
     }
 }
 
-/// A node is frozen while the other nodes remove it from the ring. It resumes with the outdated ring, and
-/// immediately receives reads to coordinate.
+/// A node is frozen while the other nodes remove it from the ring. When the node resumes, it still has the
+/// outdated ring, and clients immediately send it reads.
 #[test]
 #[ignore = "long: make nightly"]
 fn a_node_frozen_during_a_ring_transition_serves_no_stale_read() {

@@ -1,4 +1,5 @@
-//! Client-side caching on a node that is partitioned from its peers, and so receives no invalidations.
+//! Tests client-side caching on a node that is partitioned from its peers, and therefore does not learn which
+//! keys are written through them.
 
 use std::time::{Duration, Instant};
 
@@ -29,8 +30,8 @@ fn an_isolated_node_invalidates_the_caches_of_its_clients() {
     assert_eq!(reader.receive().unwrap(), invalidation(Reply::Null));
     assert!(changed.elapsed() < STALENESS_MAX, "the invalidation took {:?}", changed.elapsed());
     network.heal();
-    // Until the node has reconnected to its peers, it follows the reply to every read with an invalidation,
-    // so that the client does not cache the value.
+    // Until the node has reconnected to its peers, it sends an invalidation right after the reply to every
+    // read, so that the client does not cache the value.
     eventually("reads are cacheable again", || {
         reader.send_raw(b"GET k\r\nPING over\r\n").unwrap();
         let replies: Vec<Reply> =

@@ -9,7 +9,7 @@ use crate::support::{Client, Cluster, Reply, eventually};
 /// The number of keys that one pipeline reads, with one command each.
 const KEYS_PER_PIPELINE: usize = 100;
 
-/// The result of verifying one group's writes.
+/// The result of verifying the writes of one group of clients.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Verdict {
     /// The number of keys that were verified.
@@ -24,12 +24,13 @@ pub(crate) struct Verdict {
 /// Verifies every write of `group`, after the cluster has recovered.
 ///
 /// 1. `GYRE REPLICAS` counts the keys whose replicas diverge, before any read repair.
-/// 2. If the group wrote at a quorum, reads at QUORUM must return every acknowledged write from any majority.
-///    ONE does not guarantee that, so groups at ONE skip this step.
+/// 2. If the group wrote at a quorum, a read at QUORUM must return every acknowledged write, whichever
+///    majority of the replicas it queries. Writes at ONE have no such guarantee, so this step is skipped for
+///    groups at ONE.
 /// 3. Reads at ALL check and repair every replica.
 /// 4. `GYRE REPLICAS` must report that all replicas agree.
-/// 5. Reads at QUORUM through every node must return the expected values. Given step 4, every replica then
-///    has them.
+/// 5. Reads at QUORUM through every node must return the expected values. Because the replicas agree (step
+///    4), this proves that every replica has those values.
 ///
 /// `counters` holds the counters of all groups, because clients on different sides of a network partition may
 /// have incremented the same key.
@@ -62,7 +63,8 @@ pub(crate) fn pending_hints(cluster: &Cluster) -> i64 {
     cluster.clients().iter_mut().map(|client| hinted_keys_in(&client.run("GYRE HINTS"))).sum()
 }
 
-/// The sum of all fields named `keys`, at any depth of `reply`.
+/// The number of hints that a reply to `GYRE HINTS` reports: the sum of all fields named `keys`, at any depth
+/// of `reply`.
 fn hinted_keys_in(reply: &Reply) -> i64 {
     let Reply::Array(items) = reply else { return 0 };
     let top_level_keys = match reply.field("keys") {

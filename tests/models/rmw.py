@@ -9,7 +9,7 @@ exceptions described in `is_linearizable`. The model omits consistency levels, f
 clusters with more than three replicas.
 
     tests/models/rmw.py            check that all histories pass, and that each planted bug is detected
-    tests/models/rmw.py BUG SEED   print the history of SEED with the planted bug BUG
+    tests/models/rmw.py BUG SEED   print the history that SEED generates with the planted bug BUG
 """
 
 import random
@@ -23,7 +23,7 @@ BUGS = {
     "accepts-any-row": "a replica accepts a row without checking that it holds the row that the primary expects",
     "primary-first": "the primary stores its row before a replica has accepted it",
     "unlocked": "a replica compares and stores without locking the key",
-    "unmarked": "an RMW does not raise the key's marks (see `World`), so concurrent SETs are not retried",
+    "unmarked": "an RMW does not record its timestamp before it reads, so concurrent SETs are not retried",
     "superseded-ignored": "a SET that may have been superseded is not retried",
     "retried-once": "a SET that RMWs keep superseding is retried only once",
 }
@@ -34,10 +34,12 @@ BUG = ""
 class World:
     """Three nodes and the network between them. `run` generates one random history from the seed.
 
-    A row is `(version, value)`, a version is `(timestamp, node)`, and a value is a tuple of the IDs of the operations that wrote it.
+    A row is `(version, value)`, a version is `(timestamp, node)`, and a value is a tuple of the IDs of the
+    operations that wrote it.
+
     Each node keeps two *marks* for the key. `mark` is an upper bound on the timestamps of all writes that the
-    node has seen, and `rmw_mark` is an upper bound on those of the RMWs alone. The marks tell the node whether
-    a row that arrives may already have been superseded.
+    node has seen, and `rmw_mark` is an upper bound on the timestamps of the RMWs alone. The marks tell the
+    node whether a row that arrives may already have been superseded.
     """
 
     def __init__(self, seed):
@@ -81,7 +83,8 @@ class World:
     def put(self, node, row):
         """Stores `row` on `node`, unless the node has a newer one.
 
-        Returns 2 if an RMW may have superseded the row, 1 if only a SET may have, and otherwise 0.
+        Returns 2 if an RMW may have superseded the row, 1 if a SET but no RMW may have superseded it, and
+        otherwise 0.
         """
         superseded = 2 if self.rmw_mark[node] >= row[0][0] else int(self.mark[node] >= row[0][0])
         if row[0] > self.rows[node][0]:
@@ -127,8 +130,9 @@ class World:
                 state["finished"] = True
                 by_rmw = state["superseded"] == 2 and BUG != "retried-once"
                 if (by_rmw or state["superseded"] and retries == 0) and BUG != "superseded-ignored":
-                    # Advance the clock by one round trip, so that the retried SET is also newer than the
-                    # RMWs that start while it is in flight.
+                    # If an RMW may have superseded the SET, advance the clock by the duration of one round
+                    # trip, so that the retried SET is also newer than the RMWs that start while it is in
+                    # flight.
                     self.clock[coordinator] += self.now - started if by_rmw else 0
                     self.set(coordinator, op, retries + 1)
                 else:
@@ -202,7 +206,7 @@ class World:
         if not self.lock(node, owner, compare, may_wait=primary < node):
             self.send(node, primary, on_reply, node, False, lost=lost)
 
-    # -- Quorum read with blocking read repair: returns the newer of two replicas' rows, once both hold it
+    # -- Quorum read with blocking read repair: reads two replicas, and returns the newer row once both hold it
     def read(self, coordinator, op, on_success=None, on_failure=None):
         replicas = self.rng.sample(list(NODES), 2)
         if on_success:
@@ -248,7 +252,8 @@ class World:
     def crash(self, node):
         self.incarnation[node] += 1
         self.lock_holder[node], self.lock_queue[node] = None, []
-        # A node restarts from its clock's persisted upper bound, which is ahead of every version that it has assigned.
+        # After a restart, a node's clock resumes from a persisted upper bound, which is ahead of every
+        # version that the node has assigned.
         self.clock[node] += 5
         self.mark[node] = self.rmw_mark[node] = self.clock[node]
 
@@ -330,7 +335,7 @@ def is_linearizable(history):
 
 
 def first_violation(histories):
-    """Returns the first seed below `histories` whose history is not linearizable, or None."""
+    """Returns the first seed in `range(histories)` whose history is not linearizable, or None."""
     return next((seed for seed in range(histories) if not is_linearizable(World(seed).run())), None)
 
 
@@ -349,7 +354,7 @@ def main():
         seed = first_violation(HISTORIES)
         if seed is None:
             sys.exit(f"planted bug not detected: {description}")
-        print(f"history {seed} detects the planted bug: {description}")
+        print(f"history {seed} reveals the planted bug: {description}")
 
 
 if __name__ == "__main__":

@@ -8,7 +8,8 @@ use super::{Client, Reply};
 
 const DOCUMENT: &str = include_str!("../../docs/siblings.md");
 /// The wall clock time between commands. The example relies on a later write getting the greater version. If
-/// the two sides of the partition wrote within the same millisecond, either write could get it.
+/// both sides of the network partition in the example wrote within the same millisecond, either write could
+/// get the greater version.
 const COMMAND_GAP: Duration = Duration::from_millis(5);
 
 /// The side of the partition to which a command of the example is sent.

@@ -100,7 +100,7 @@ impl TlsClient {
     ) -> io::Result<TlsClient> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates(&authority.file()));
-        #[expect(deprecated, reason = "the server uses the same provider")]
+        #[expect(deprecated, reason = "the test must use the same crypto provider as the server")]
         let provider = ring::default_provider();
         let builder = ClientConfig::builder_with_provider(Arc::new(provider));
         let builder = builder.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);

@@ -144,7 +144,7 @@ impl Client {
         self.stream.get_mut().write_all(bytes)
     }
 
-    /// Splits the connection into a sending half and a receiving half.
+    /// Returns two clients that share this connection: the first for sending, and the second for receiving.
     pub(crate) fn split(self) -> (Client, Client) {
         let stream = self.stream.get_ref().try_clone().unwrap();
         (Client { stream: BufReader::new(stream) }, self)

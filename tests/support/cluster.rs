@@ -7,7 +7,7 @@ use tempfile::TempDir;
 
 use super::{Client, Node, eventually, eventually_equals};
 
-/// A bootstrapped cluster.
+/// Running nodes that have formed a cluster.
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     nodes_added: usize,
@@ -26,8 +26,8 @@ impl Cluster {
         Cluster::start_with_builder(count, flags, |_, dir, name| Node::new(dir, name))
     }
 
-    /// Like [`Cluster::start_with`], but calls the closure `node` to create each node. Its arguments are the
-    /// node's index, the cluster's directory and the node's name.
+    /// Like [`Cluster::start_with`], but calls the closure `node` to create each node. The closure's
+    /// arguments are the node's index, the cluster's directory and the node's name.
     pub(crate) fn start_with_builder(
         count: usize,
         flags: &[&str],

@@ -17,7 +17,8 @@ pub(crate) use client::{Client, Reply};
 pub(crate) use cluster::Cluster;
 pub(crate) use node::Node;
 
-/// How long to wait for a polled condition to become true. It is long enough even for a busy machine.
+/// How long to wait for a polled condition to become true. This timeout is long enough even for a busy
+/// machine.
 pub(crate) const POLL_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 

@@ -17,7 +17,7 @@ pub(crate) struct Node {
     pub(crate) host: IpAddr,
     pub(crate) port: u16,
     pub(crate) peer_port: u16,
-    /// The network namespace to run in, or `None` for that of the test process.
+    /// The network namespace in which the server runs, or `None` to use the namespace of the test process.
     namespace: Option<String>,
     data_dir: PathBuf,
     flags: Vec<String>,
@@ -29,14 +29,15 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Creates a stopped node on loopback, with its directory under `dir`.
+    /// Creates a node that will listen on the loopback address, without starting it. Its data directory is
+    /// the subdirectory `name` of `dir`.
     pub(crate) fn new(dir: &Path, name: &str) -> Node {
         let address = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), ports::free());
         Node::with_address(address, ports::free(), None, dir.join(name))
     }
 
-    /// Creates a stopped node in the network namespace `namespace`, with the address `host` and the default
-    /// ports.
+    /// Creates a node that will run in the network namespace `namespace`, without starting it. The node uses
+    /// the address `host` and the default ports.
     pub(crate) fn in_namespace(namespace: &str, host: IpAddr, dir: &Path, name: &str) -> Node {
         Node::with_address(SocketAddr::new(host, 6379), 16379, Some(namespace.to_string()), dir.join(name))
     }
@@ -122,8 +123,8 @@ impl Node {
         fs::remove_dir_all(self.store_dir()).unwrap();
     }
 
-    /// Creates a node with its own ports and a copy of this node's store. A running node is frozen during the
-    /// copy.
+    /// Creates a node with its own ports and a copy of this node's store. If this node is running, it is
+    /// frozen while its store is copied.
     pub(crate) fn copy(&self, dir: &Path, name: &str) -> Node {
         let copy = Node::new(dir, name);
         let is_running = self.child.is_some();
@@ -160,7 +161,7 @@ impl Node {
         self.wait_for_exit()
     }
 
-    /// Freezes the process with SIGSTOP. Its connections stay open but get no replies.
+    /// Freezes the process with SIGSTOP. Its connections stay open, but it does not reply to requests.
     pub(crate) fn freeze(&self) {
         self.signal(Signal::STOP);
     }
@@ -303,9 +304,9 @@ impl Node {
         });
     }
 
-    /// The command that runs `gyre`, wrapped in `ip netns exec` and `prlimit` if the node has a network
-    /// namespace or limits on open files. Both wrappers replace themselves with the program that they run, so
-    /// the child's process ID is that of the server.
+    /// The command that runs `gyre`, wrapped in `ip netns exec` if the node has a network namespace, and in
+    /// `prlimit` if it has limits on open files. Both wrappers replace themselves with the program that they
+    /// run, so the child's process ID is that of the server.
     fn server_command(&self) -> Command {
         let program = gyre();
         let mut wrapper: Vec<String> = Vec::new();
@@ -360,8 +361,8 @@ impl Drop for Node {
     }
 }
 
-/// The `gyre` command (`GYRE_BINARY`, or the binary built for the tests), without inherited `GYRE_*`
-/// environment variables.
+/// A command that runs `gyre` and does not inherit any `GYRE_*` environment variables. It runs the binary
+/// that the environment variable `GYRE_BINARY` names, or else the binary that Cargo built for the tests.
 pub(crate) fn gyre() -> Command {
     let binary = std::env::var_os("GYRE_BINARY").unwrap_or_else(|| env!("CARGO_BIN_EXE_gyre").into());
     let mut command = Command::new(binary);

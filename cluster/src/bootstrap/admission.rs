@@ -1,4 +1,5 @@
-//! The member side of bootstrap: replies to *fresh* nodes, which do not belong to a cluster yet.
+//! How a cluster member takes part in bootstrap: it replies to *fresh* nodes, which are nodes that do not
+//! belong to a cluster yet.
 
 use super::BootstrapMessage;
 use crate::node::NodeId;
@@ -9,13 +10,14 @@ use crate::topology::{Topology, TopologyChanges};
 ///
 /// A fresh node that is not in the topology is told to request admission, and is then
 /// [admitted](Topology::admit) in the state `Joining`. A fresh node that is already in the topology receives
-/// the topology as the reply. If the node concludes from the topology that it has lost its disk, it then
-/// reclaims its membership. (The [handshake](crate::handshake) has ensured that no other live process has the
-/// same node ID.)
+/// the topology as the reply. If the topology lists that node as an owner of a cluster that the node did not
+/// promise to form, the node must have lost its disk, and it requests admission again to reclaim its
+/// membership. (Granting that request is safe, because the [handshake](crate::handshake) has ensured that no
+/// other live process has the same node ID.)
 ///
 /// When a handshake reveals a fresh peer (cluster ID 0), a member should send [`BootstrapMessage::Formed`]
-/// without waiting for a message from that peer, so that a seed that lost its disk learns that the cluster
-/// exists.
+/// without waiting for a message from that peer. The peer may be a seed that has lost its disk, and it must
+/// learn that the cluster exists before it forms a second one.
 pub fn handle_fresh_node(
     topology: &mut Topology,
     from: NodeId,

@@ -15,22 +15,22 @@ pub struct BootstrapOptions {
     /// The configured seeds, which may include the node itself. Those beyond [`SEEDS_MAX`](super::SEEDS_MAX)
     /// are ignored.
     pub seeds: Vec<Endpoint>,
-    /// How long the set of nodes that would form the cluster must stay unchanged (*settle*) before the
-    /// cluster is proposed, in milliseconds.
+    /// The settling time, in milliseconds: how long the set of nodes that would form the cluster must stay
+    /// unchanged before one of them, the *proposer*, asks the others to form the cluster with it.
     pub settle_ms: u64,
-    /// Random bits from which the cluster ID is derived if this node proposes.
+    /// Random bits from which the cluster ID is derived if this node is the proposer.
     pub random: u128,
-    /// Whether the store holds data from an earlier cluster. Such a node may bootstrap a new cluster, but
-    /// never joins an existing one. The existing cluster might have deleted some of the keys that the node
-    /// holds, and those keys would reappear.
+    /// Whether the store holds data from an earlier cluster. A node with such data may take part in forming a
+    /// new cluster, but never joins an existing one. The existing cluster might have deleted some of the keys
+    /// that the node holds, and those keys would reappear if the node joined.
     pub has_data: bool,
 }
 
-/// A node's promise to the proposer of a cluster that it will not form any other cluster. It is persisted
-/// until the node belongs to a cluster.
+/// A promise not to form any other cluster, which a node gives to the proposer of a cluster. The node keeps
+/// the promise on disk, so that the promise survives a restart.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Promise {
-    /// Identifies the proposer and the attempt to which the promise was given.
+    /// Identifies the proposer, and which of its attempts to form a cluster the promise applies to.
     pub ballot: BootstrapBallot,
     /// The proposer's peer address.
     pub addr: Endpoint,
@@ -86,13 +86,13 @@ pub enum BootstrapEvent {
     Tick,
 }
 
-/// An action for the caller. Perform effects in order, and if an effect persists something, wait until that
-/// is durable before starting the next effect.
+/// An action for the caller. Perform effects in order. If an effect persists data, wait until the data is
+/// durable before starting the next effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BootstrapEffect {
     /// Persist the promise durably, replacing any earlier one.
     SavePromise(Promise),
-    /// Send the message over any link to the node; drop it if there is none.
+    /// Send the message over any link to the node `to`. If there is no such link, drop the message.
     Send { to: NodeId, message: BootstrapMessage },
     /// Connect to the node unless there is already a link. Emitted repeatedly.
     Dial {
@@ -118,7 +118,7 @@ pub enum BootstrapEffect {
     Rejected(AdmissionError),
 }
 
-/// Why no cluster has formed yet, displayed as one log line.
+/// Why this node does not belong to a cluster yet. The reason is displayed as one log line.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WaitReason {
     /// Bootstrap is complete: the node belongs to a cluster.
@@ -139,7 +139,7 @@ pub enum WaitReason {
     ReplicationFactor { node: NodeId, ours: u8, theirs: u8 },
     /// This node has given its promise to a proposer, and does not know yet whether that proposer's cluster
     /// has formed.
-    #[error("node {:?} at {} proposed a cluster; waiting for its outcome", .0.ballot.proposer, .0.addr)]
+    #[error("node {:?} at {} proposed a cluster; waiting for the outcome", .0.ballot.proposer, .0.addr)]
     Promise(Box<Promise>),
     /// The seeds will form the cluster among themselves, and then invite or admit this node.
     #[error("waiting for the seeds to form the cluster")]
@@ -156,7 +156,7 @@ pub enum WaitReason {
         /// Number of nodes present, including this one.
         nodes: usize,
     },
-    /// This node has proposed and is waiting for promises.
+    /// This node has proposed a cluster, and is waiting for the other nodes' promises.
     #[error("waiting for {missing} nodes to agree")]
     Agreement {
         /// Number of nodes that have not promised.

@@ -1,8 +1,9 @@
 //! Attempts to form a cluster: proposing, promising, and committing or aborting.
 //!
-//! An attempt needs a promise from each *required* node: the proposer's seeds, their seeds, and so on. The
-//! other reachable nodes without a cluster are *optional*: they are invited, but the cluster can form without
-//! them. The [parent module](super) describes the protocol.
+//! In an attempt, one node (the *proposer*) asks other nodes to promise that they will not form any other
+//! cluster. The attempt needs a promise from each *required* node: the proposer's seeds, their seeds, and so
+//! on. All other reachable nodes that do not belong to a cluster yet are *optional*: they are invited, but
+//! the cluster can form without them. The [parent module](super) describes the protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,10 +18,12 @@ use crate::topology::Member;
 pub(super) const OPTIONAL_NODES_TIMEOUT_MS: u64 = 1_000;
 /// How long an attempt waits for the promises of required nodes, in milliseconds.
 pub(super) const ATTEMPT_TIMEOUT_MS: u64 = 4_000;
-/// Minimum backoff after a failed attempt, in milliseconds. Random jitter adds up to the same amount.
+/// Minimum backoff after a failed attempt, in milliseconds. A random jitter of at most the same length is
+/// added to it.
 const BACKOFF_MS: u64 = 500;
-/// Once the set of required nodes is stable, the proposer waits at most this many times `settle_ms` for the
-/// set of optional nodes to stop changing.
+/// Once the set of required nodes is stable, the proposer waits at most this many settling periods for the
+/// set of optional nodes to stop changing. One period lasts
+/// [`BootstrapOptions::settle_ms`](super::BootstrapOptions::settle_ms).
 const SETTLE_PERIODS_MAX: u64 = 5;
 
 /// An attempt in progress.
@@ -34,7 +37,8 @@ pub(super) struct Attempt {
 }
 
 /// The required and the optional nodes that an attempt would invite, each with its incarnation number, and
-/// the times since which the two sets have been unchanged.
+/// the time at which each of the two sets last changed. A node proposes only once the sets have *settled*,
+/// that is, have been unchanged for a while.
 #[derive(Debug, Default)]
 pub(super) struct Settling {
     required_nodes: BTreeMap<NodeId, u64>,
@@ -44,7 +48,8 @@ pub(super) struct Settling {
 }
 
 impl Bootstrap {
-    /// Handles another node's request for a promise.
+    /// Handles another node's request for a promise. `proposal` is the promise that this node is asked to
+    /// give.
     pub(super) fn handle_proposal(
         &mut self,
         now: MonoMicros,
@@ -70,8 +75,9 @@ impl Bootstrap {
         let message = if let Some(holder) = bound_to {
             BootstrapMessage::Busy { ballot, holder }
         } else {
-            // If this node has an attempt of its own, the other proposer has a lower ID and takes precedence.
-            // This node must end its own attempt before it promises.
+            // This node may have an attempt of its own. In that case this branch is reached only if the other
+            // proposer has a lower ID and thus takes precedence, so this node ends its own attempt before it
+            // promises.
             self.end_attempt(now);
             if self.promise.as_ref() != Some(&proposal) {
                 self.promise = Some(proposal.clone());
@@ -91,9 +97,10 @@ impl Bootstrap {
         }
     }
 
-    /// Handles the reply of `from` that it has already given its promise to another proposer, `holder`. If
-    /// `from` is an optional node, it is left out of the attempt. If it is a required node, this node ends
-    /// its attempt if `holder` has a lower ID, and otherwise keeps waiting.
+    /// Handles a reply in which `from` says that it has already given its promise to another proposer,
+    /// `holder`. If `from` is an optional node, it is left out of the attempt. If `from` is a required node,
+    /// the outcome depends on the IDs: this node ends its attempt if the ID of `holder` is lower than its
+    /// own, and otherwise keeps waiting.
     pub(super) fn handle_busy(
         &mut self,
         now: MonoMicros,
@@ -146,7 +153,8 @@ impl Bootstrap {
         }
     }
 
-    /// Starts an attempt if this node is the proposer and the set of nodes is stable.
+    /// Starts an attempt if this node is the proposer and the sets of required and optional nodes have
+    /// settled.
     pub(super) fn propose(&mut self, now: MonoMicros, effects: &mut Vec<BootstrapEffect>) {
         let me = self.options.member.id;
         let (Ok(Some(required_nodes)), None, None) = (self.required_nodes(now), &self.promise, &self.attempt)
@@ -181,7 +189,7 @@ impl Bootstrap {
         self.commit_or_abort(now, effects);
     }
 
-    /// Whether this node is the proposer.
+    /// Whether this node is the proposer: the required node with the lowest ID.
     fn is_proposer(&self, required_nodes: &BTreeSet<NodeId>) -> bool {
         #[cfg(test)]
         if self.is_competing_proposer {

@@ -1,7 +1,8 @@
 //! Bootstrap messages and their encoding.
 //!
 //! The messages are sent by and to *fresh* nodes, which do not belong to a cluster yet. An encoded message is
-//! a type byte followed by the fields of that type. Below, `u16 × { … }` is a list preceded by its length.
+//! a type byte followed by the fields of that type. Below, `u16 × { … }` is a list preceded by its length,
+//! and `option of` marks a field that may be absent.
 //!
 //! ```text
 //! type: u8 | 1 STATUS    member | seq: u64 | replication factor: u8 | aborted attempts: u64
@@ -27,7 +28,8 @@ pub const SEEDS_MAX: usize = 64;
 /// Maximum number of nodes that bootstrap a cluster together. Further nodes join after it has formed.
 pub const BOOTSTRAP_NODES_MAX: usize = 1_024;
 
-/// Identifies one proposer's attempt to form a cluster.
+/// Identifies one attempt to form a cluster. In an attempt, a fresh node (the *proposer*) asks other fresh
+/// nodes to promise that they will not form any other cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BootstrapBallot {
     pub proposer: NodeId,
@@ -57,7 +59,8 @@ pub struct BootstrapStatus {
     pub seq: u64,
     /// The node's configured replication factor.
     pub replication_factor: u8,
-    /// The node's attempts to form a cluster, up to and including the attempt with this number, have aborted.
+    /// How many of the node's attempts to form a cluster have been aborted in this incarnation. Attempts are
+    /// numbered from 1, so every attempt up to and including this number has been aborted.
     pub aborted_attempts: u64,
     pub seeds: Vec<SeedView>,
     /// The fresh nodes from which this node is receiving statuses.
@@ -79,14 +82,14 @@ pub enum BootstrapMessage {
     },
     /// The sender has promised, and the promise is durable.
     Accept { ballot: BootstrapBallot },
-    /// The sender has already promised another proposer.
+    /// The sender has already given its promise to another proposer, or is itself a proposer with a lower ID.
     Busy {
         /// The attempt that is rejected for now.
         ballot: BootstrapBallot,
-        /// The proposer that holds the promise.
+        /// The proposer to which the sender is committed. This may be the sender itself.
         holder: NodeId,
     },
-    /// The sender belongs to a cluster, to which the recipient should request admission.
+    /// The sender already belongs to a cluster. The recipient should request admission to that cluster.
     Formed { cluster_id: u128 },
     /// Requests admission to the recipient's cluster.
     Admit {
@@ -116,8 +119,9 @@ pub enum AdmissionError {
     Full,
     /// The cluster already exists, and the node holds data from another cluster.
     #[error(
-        "its seeds belong to an existing cluster ({cluster:032x}), which a node with data from another cluster cannot join: \
-         list only seeds that are also started with --new-cluster, or no seeds"
+        "this node's seeds belong to an existing cluster ({cluster:032x}), \
+         which a node with data from another cluster cannot join; \
+         either configure no seeds, or only seeds that are also started with --new-cluster"
     )]
     HasData { cluster: u128 },
 }
@@ -286,8 +290,8 @@ impl AdmissionError {
 
 impl From<TopologyError> for AdmissionError {
     /// Converts an error from [`Topology::admit`]. The error cannot be `InvalidMember`, because decoding the
-    /// request has already checked the member's fields. Every error other than a used ID therefore means that
-    /// the cluster is full.
+    /// request has already checked the member's fields. Every error other than `IdAlreadyUsed` therefore
+    /// means that the cluster is full.
     fn from(error: TopologyError) -> AdmissionError {
         match error {
             TopologyError::IdAlreadyUsed { id } => AdmissionError::IdInUse { id },

@@ -1,9 +1,11 @@
 //! Deterministic simulation of bootstrap under faults. Each *world* is one run, determined by a random seed,
 //! in which processes start late, crash at any point and restart, while the network delays, reorders, drops
-//! and duplicates messages and cuts links.
+//! and duplicates messages, and links between processes are cut. A process is *fresh* until it belongs to a
+//! cluster. Except in "random seed", the word "seed" means a seed node.
 //!
-//! Safety, checked at every step: all persisted topologies belong to one cluster. Liveness, checked after the
-//! faults stop: every process is a member of that cluster.
+//! The simulation checks two properties. The safety property, which is checked whenever a process joins a
+//! cluster, is that all persisted topologies belong to one cluster. The liveness property, which is checked
+//! after the faults have stopped, is that every process is a member of that cluster.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -13,7 +15,8 @@ use fastrand::Rng;
 use super::*;
 use crate::ring::VNODES_DEFAULT;
 
-/// Default number of simulated worlds. `GYRE_BOOTSTRAP_WORLDS` overrides it.
+/// Default number of simulated worlds. The environment variable `GYRE_BOOTSTRAP_WORLDS` overrides it, and
+/// `GYRE_BOOTSTRAP_SEED` sets the random seed of the first world.
 const WORLDS: u64 = 300;
 const FAULTS_UNTIL_MS: u64 = 25_000;
 const END_MS: u64 = 60_000;
@@ -43,7 +46,7 @@ struct Process {
     /// The process's seed nodes, as indexes into `World::processes`.
     seeds: Vec<usize>,
     role: Role,
-    /// Number of starts, which is also the incarnation.
+    /// How many times the process has been started, which is also its incarnation number.
     incarnation: u64,
     /// The encoded promise on the simulated disk.
     promise: Option<Vec<u8>>,
@@ -58,16 +61,19 @@ struct Process {
 pub(super) struct World {
     rng: Rng,
     now_ms: u64,
+    /// Number of events scheduled so far. It orders events that are scheduled for the same time.
     sequence: u64,
     queue: BinaryHeap<Reverse<(u64, u64, SimEvent)>>,
     processes: Vec<Process>,
     partitioned: BTreeSet<(usize, usize)>,
     drop_percent: u64,
+    /// Maximum delay of a message or a connection attempt while faults are enabled.
     delay_ms: u64,
+    /// The probability, in thousandths, that a process crashes just before it performs an effect.
     crash_per_mille: u64,
     settle_ms: u64,
-    /// Whether a process may propose even if it does not have the lowest ID among itself and its direct and
-    /// indirect seeds.
+    /// Whether a process may propose a cluster even if it does not have the lowest ID among itself and its
+    /// direct and indirect seeds.
     has_competing_proposers: bool,
     /// Maximum downtime of a crashed process.
     downtime_ms_max: u64,
@@ -256,8 +262,8 @@ impl World {
                 }
             }
             SimEvent::Deliver { from, to, bytes } => {
-                // Only the recipient is checked: a message in flight arrives even if its sender has crashed
-                // since.
+                // `can_reach(to, to)` checks only the recipient, because a message in flight arrives even if
+                // its sender has crashed in the meantime.
                 if self.can_reach(to, to) {
                     self.deliver(from, to, &bytes);
                 }
@@ -272,8 +278,8 @@ impl World {
             self.processes[index].seeds = seed_list_with(&mut self.rng, self.processes.len(), root);
         }
         let (random, now, settle_ms) = (u128::from(self.rng.u64(..)) << 64, self.now(), self.settle_ms);
-        // A process that starts after the faults have stopped does not compete, so that the regular proposer,
-        // the one with the lowest ID, can succeed.
+        // A process that starts after the faults have stopped never acts as a competing proposer, so that the
+        // regular proposer, the one with the lowest ID, can succeed.
         let has_competing_proposers = self.has_competing_proposers && self.are_faults_enabled();
         let process = &mut self.processes[index];
         process.incarnation += 1;
@@ -328,6 +334,7 @@ impl World {
         }
     }
 
+    /// The positions at which the process `to` appears in the seed list of the process `from`.
     fn seed_indexes(&self, from: usize, to: usize) -> Vec<usize> {
         let seeds = self.processes[from].seeds.iter().enumerate();
         seeds.filter(|&(_, &target)| target == to).map(|(seed, _)| seed).collect()
@@ -391,7 +398,8 @@ impl World {
         self.perform(index, effects);
     }
 
-    /// Performs effects in order; a process may crash before any of them.
+    /// Performs the effects of the process `index` in order. The process may crash before any effect other
+    /// than `Dial`.
     fn perform(&mut self, index: usize, effects: Vec<BootstrapEffect>) {
         for effect in effects {
             let is_crash_point = !matches!(effect, BootstrapEffect::Dial { .. });
@@ -428,7 +436,7 @@ impl World {
     }
 
     fn send(&mut self, from: usize, to: NodeId, message: &BootstrapMessage) {
-        let Some(to) = self.index_of(to) else { panic!("a message to an unknown node") };
+        let Some(to) = self.index_of(to) else { panic!("the recipient is not a known node") };
         assert_ne!(from, to, "a node must not send to itself");
         let is_cut = !self.processes[from].links.contains(&to);
         if is_cut || (self.are_faults_enabled() && self.rng.u64(..100) < self.drop_percent) {
@@ -512,6 +520,7 @@ fn seed_lists(rng: &mut Rng, count: usize) -> Vec<Vec<usize>> {
     }
 }
 
+/// Whether `root` is `node` itself, or a direct or indirect seed of `node`.
 fn leads_to(lists: &[Vec<usize>], node: usize, root: usize) -> bool {
     let (mut seen, mut to_visit) = (BTreeSet::from([node]), vec![node]);
     while let Some(node) = to_visit.pop() {
@@ -525,10 +534,10 @@ fn fresh_nodes_form_one_cluster_despite_faults() {
     let worlds =
         std::env::var("GYRE_BOOTSTRAP_WORLDS").ok().and_then(|text| text.parse().ok()).unwrap_or(WORLDS);
     let first = std::env::var("GYRE_BOOTSTRAP_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(0);
-    for seed in first..first + worlds {
-        let outcome = std::panic::catch_unwind(|| World::new(seed).run());
+    for random_seed in first..first + worlds {
+        let outcome = std::panic::catch_unwind(|| World::new(random_seed).run());
         if let Err(panic) = outcome {
-            eprintln!("bootstrap failed with GYRE_BOOTSTRAP_SEED={seed}");
+            eprintln!("bootstrap failed with GYRE_BOOTSTRAP_SEED={random_seed}");
             std::panic::resume_unwind(panic);
         }
     }

@@ -1,7 +1,9 @@
-//! Unit tests of individual bootstrap properties. The simulation tests them together, under faults.
+//! Unit tests of individual bootstrap properties. The module `simulation` tests these properties together,
+//! under faults.
 //!
-//! A proposer's *required* nodes are its seeds, their seeds, and so on. Any other node that it invites to the
-//! new cluster is *optional*.
+//! To form a cluster, one node (the *proposer*) starts an *attempt*, in which it asks other nodes to
+//! *promise* that they will not form any other cluster. The proposer's *required* nodes are its seeds, their
+//! seeds, and so on. Any other node that it invites to the new cluster is *optional*.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -92,14 +94,14 @@ fn a_node_without_seeds_forms_a_single_node_cluster_immediately() {
 }
 
 #[test]
-fn a_node_whose_only_seed_is_itself_forms_a_cluster_after_settling() {
+fn a_node_whose_only_seed_is_itself_forms_a_cluster_after_waiting_for_other_nodes() {
     let mut world = World::fault_free(&[(&[0], 0)]);
     assert_eq!(world.states_at(SETTLE_MS / 2), [None]);
     assert_eq!(world.states_at(SETTLE_MS + 500), [ACTIVE]);
 }
 
 #[test]
-fn nodes_started_together_quickly_form_one_cluster() {
+fn nodes_that_start_together_form_one_cluster_without_delay() {
     let lists: [&[&[usize]]; 5] = [
         &[&[0, 1, 2], &[0, 1, 2], &[0, 1, 2]],
         &[&[0], &[0], &[0]],
@@ -123,7 +125,7 @@ fn fifty_nodes_form_one_cluster() {
 }
 
 #[test]
-fn a_node_that_starts_later_is_admitted_as_joining() {
+fn a_node_that_starts_after_the_cluster_has_formed_is_admitted_in_the_joining_state() {
     let mut world = World::fault_free(&[(&[0, 1], 0), (&[0, 1], 0), (&[1], 9_000), (&[2], 15_000)]);
     assert_eq!(world.states_at(8_000), [ACTIVE, ACTIVE, None, None]);
     assert_eq!(world.states_at(20_000), [ACTIVE, ACTIVE, JOINING, JOINING]);
@@ -141,13 +143,13 @@ fn no_cluster_forms_while_a_seed_is_unreachable() {
 }
 
 #[test]
-fn a_seed_does_not_wait_for_nodes_whose_own_seeds_are_missing() {
+fn a_seed_forms_a_cluster_with_a_node_even_if_another_seed_of_that_node_is_down() {
     let mut world = World::fault_free(&[(&[0], 0), (&[0, 2], 0), (&[0], 50_000)]);
     assert_eq!(world.states_at(5_000), [ACTIVE, ACTIVE, None]);
 }
 
 #[test]
-fn a_promise_binds_until_the_proposer_aborts_the_attempt() {
+fn a_promise_is_binding_until_the_proposer_aborts_the_attempt() {
     let (mut bootstrap, _) = start(options(5, 1, &[1]), None);
     let first = ballot(2, 1, 1);
     let effects = step(&mut bootstrap, 1, propose(first));
@@ -169,11 +171,11 @@ fn a_promise_binds_until_the_proposer_aborts_the_attempt() {
     step(&mut bootstrap, 3_600_003, message(2, status(2, 1, 9, 1, &[])));
     let released = step(&mut bootstrap, 3_600_004, propose(other));
     assert_eq!(sent_messages(&released), [&BootstrapMessage::Accept { ballot: other }]);
-    assert!(step(&mut bootstrap, 3_600_005, propose(first)).is_empty(), "an ended attempt gets no promise");
+    assert!(step(&mut bootstrap, 3_600_005, propose(first)).is_empty(), "an aborted attempt is ignored");
 }
 
 #[test]
-fn a_promise_survives_a_restart_and_ends_when_the_proposer_restarts() {
+fn a_promise_survives_a_restart_of_the_node_that_gave_it_but_not_a_restart_of_the_proposer() {
     let promise = Promise { ballot: ballot(2, 4, 1), addr: address(2) };
     let saved = Some(Promise::decode(&promise.encode()).unwrap());
     let (mut bootstrap, effects) = start(options(5, 2, &[]), saved);
@@ -186,7 +188,7 @@ fn a_promise_survives_a_restart_and_ends_when_the_proposer_restarts() {
 }
 
 #[test]
-fn a_proposer_yields_to_a_lower_id_but_not_to_a_higher_one() {
+fn a_proposer_yields_to_another_proposer_only_if_the_other_has_a_lower_id() {
     let proposing = || {
         let (mut bootstrap, _) = start(options(5, 1, &[6]), None);
         step(&mut bootstrap, 0, BootstrapEvent::SeedResolved { seed: 0, node: NodeId(6) });
@@ -215,10 +217,10 @@ fn a_proposer_yields_to_a_lower_id_but_not_to_a_higher_one() {
     assert!(!bootstrap.is_done() && sent_messages(&effects).is_empty(), "node 5 has ended its own attempt");
 }
 
-/// Returns node 5 at the moment it proposes a cluster, with its ballot and the time in milliseconds. Nodes 6
-/// and 7 are its seeds, and both have node 5 as a seed, so these three nodes are required. Node 8 is no
-/// node's seed, so it is optional.
-fn proposer_of_three() -> (Bootstrap, BootstrapBallot, u64) {
+/// Returns node 5 at the moment it proposes a cluster, together with the ballot that identifies its attempt,
+/// and the time in milliseconds. Nodes 6 and 7 are the seeds of node 5, and both have node 5 as a seed, so
+/// these three nodes are required. Node 8 is no node's seed, so it is optional.
+fn proposer_with_two_seeds() -> (Bootstrap, BootstrapBallot, u64) {
     let (mut bootstrap, _) = start(options(5, 1, &[6, 7]), None);
     step(&mut bootstrap, 0, BootstrapEvent::SeedResolved { seed: 0, node: NodeId(6) });
     step(&mut bootstrap, 0, BootstrapEvent::SeedResolved { seed: 1, node: NodeId(7) });
@@ -240,10 +242,11 @@ fn deliver_statuses(bootstrap: &mut Bootstrap, ms: u64) -> Vec<BootstrapEffect> 
 
 #[test]
 fn a_proposer_needs_a_promise_from_every_required_node() {
-    let (mut bootstrap, ballot, proposed_at) = proposer_of_three();
+    let (mut bootstrap, ballot, proposed_at) = proposer_with_two_seeds();
     for id in [6, 8] {
         step(&mut bootstrap, proposed_at, message(id, BootstrapMessage::Accept { ballot }));
     }
+    // Node 7 gives its promise to a different attempt, so that promise does not count.
     step(
         &mut bootstrap,
         proposed_at,
@@ -269,7 +272,7 @@ fn a_proposer_needs_a_promise_from_every_required_node() {
 
 #[test]
 fn an_unresponsive_optional_node_is_left_out() {
-    let (mut bootstrap, ballot, proposed_at) = proposer_of_three();
+    let (mut bootstrap, ballot, proposed_at) = proposer_with_two_seeds();
     for id in [6, 7] {
         step(&mut bootstrap, proposed_at, message(id, BootstrapMessage::Accept { ballot }));
     }
@@ -282,8 +285,8 @@ fn an_unresponsive_optional_node_is_left_out() {
 }
 
 #[test]
-fn a_lost_seed_blocks_the_commit_until_it_reconnects() {
-    let (mut bootstrap, ballot, proposed_at) = proposer_of_three();
+fn a_proposer_that_loses_its_link_to_a_seed_forms_no_cluster_until_the_link_is_restored() {
+    let (mut bootstrap, ballot, proposed_at) = proposer_with_two_seeds();
     step(&mut bootstrap, proposed_at, message(6, BootstrapMessage::Accept { ballot }));
     step(&mut bootstrap, proposed_at, BootstrapEvent::SeedLost { seed: 1 });
     for id in [7, 8] {
@@ -296,7 +299,7 @@ fn a_lost_seed_blocks_the_commit_until_it_reconnects() {
 
 #[test]
 fn a_node_that_lost_its_disk_rejoins_with_a_higher_incarnation() {
-    // The node started seven times and then lost its disk, so its incarnation restarts at one.
+    // The node started seven times and then lost its disk, so its incarnation number starts again at 1.
     let mut topology = Topology::bootstrap(9, "test", 3, [member(NodeId(1), 0, 7), member(NodeId(2), 0, 1)]);
     let topology_message =
         |topology: &Topology| message(2, BootstrapMessage::Topology(Box::new(topology.clone())));
@@ -340,7 +343,7 @@ fn rejoining_fails_if_another_process_has_claimed_the_id() {
 }
 
 #[test]
-fn a_node_with_data_may_bootstrap_but_not_join_an_existing_cluster() {
+fn a_node_with_data_may_help_form_a_new_cluster_but_may_not_join_an_existing_one() {
     let with_data = || BootstrapOptions { has_data: true, ..options(1, 1, &[2]) };
     let rejection = [BootstrapEffect::Rejected(AdmissionError::HasData { cluster: 9 })];
     let (mut bootstrap, _) = start(with_data(), None);
@@ -359,7 +362,7 @@ fn a_node_with_data_may_bootstrap_but_not_join_an_existing_cluster() {
 }
 
 #[test]
-fn joining_the_promised_cluster_is_not_mistaken_for_disk_loss() {
+fn a_node_that_joins_the_cluster_it_promised_to_form_does_not_report_a_lost_disk() {
     let topology = Topology::bootstrap(9, "test", 3, [1, 2].map(|id| member(NodeId(id), 0, 1)));
     let promise = Promise { ballot: BootstrapBallot { cluster_id: 9, ..ballot(2, 1, 1) }, addr: address(2) };
     let (mut bootstrap, _) = start(options(1, 2, &[2]), Some(promise));
@@ -368,7 +371,7 @@ fn joining_the_promised_cluster_is_not_mistaken_for_disk_loss() {
 }
 
 #[test]
-fn a_wrong_cluster_name_or_node_id_is_rejected() {
+fn a_node_cannot_join_with_a_wrong_cluster_name_or_request_admission_for_another_node() {
     let rejection = |topology: Topology| {
         let (mut bootstrap, _) = start(options(1, 1, &[2]), None);
         let effects = step(&mut bootstrap, 1, message(2, BootstrapMessage::Topology(Box::new(topology))));
@@ -434,13 +437,17 @@ fn every_message_round_trips() {
 
 proptest! {
     #[test]
-    fn random_bytes_are_rejected_or_decode_canonically(kind in 0u8..10, noise in vec(prop_oneof![Just(0u8), Just(1), any::<u8>()], 0..120)) {
+    fn random_bytes_are_rejected_or_decode_to_a_message_that_encodes_to_the_same_bytes(
+        kind in 0u8..10,
+        noise in vec(prop_oneof![Just(0u8), Just(1), any::<u8>()], 0..120),
+    ) {
         let bytes = [&[kind][..], &noise].concat();
         if let Ok(message) = BootstrapMessage::decode(&bytes) {
             let mut reencoded = Vec::new();
             message.encode(&mut reencoded);
             prop_assert_eq!(reencoded, bytes);
         }
+        // An encoded promise is longer than 40 bytes, which is the size of its ballot alone.
         prop_assert!(Promise::decode(&noise).is_err() || noise.len() > 40);
     }
 }

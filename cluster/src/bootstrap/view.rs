@@ -1,5 +1,6 @@
-//! What a *fresh* node, one that does not belong to a cluster yet, knows about its peers: their latest
-//! statuses, and which of them are *required*, that is, must agree before a cluster forms.
+//! What a node knows about its peers while it is *fresh*, that is, does not belong to a cluster yet. The node
+//! keeps the latest status message of each peer, and derives from those statuses the *required nodes*: the
+//! nodes that must agree before a cluster forms.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,8 +28,8 @@ struct ReceivedStatus {
 
 impl View {
     /// Records a status received at `now`. Returns whether the sender is new, has restarted, has become
-    /// reachable again, or reports a change in its seeds. In that case this node should broadcast its own
-    /// status immediately.
+    /// reachable again, or reports a change in its seeds. If the result is true, this node should broadcast
+    /// its own status immediately.
     pub(super) fn record(&mut self, now: MonoMicros, status: BootstrapStatus) -> bool {
         let is_full = self.received.len() >= BOOTSTRAP_NODES_MAX;
         match self.received.entry(status.member.id) {
@@ -80,8 +81,9 @@ impl View {
         self.received.keys().copied()
     }
 
-    /// Whether the proposer's own status shows that the attempt has aborted: the proposer either ended the
-    /// attempt, or restarted without forming a cluster.
+    /// Whether the attempt to form a cluster that `ballot` identifies has been aborted, according to the
+    /// latest status of the node that made the attempt (the proposer). That is the case if the proposer has
+    /// ended the attempt, or has restarted without forming a cluster.
     pub(super) fn has_aborted(&self, ballot: &BootstrapBallot) -> bool {
         self.latest(ballot.proposer).is_some_and(|status| {
             let incarnation = status.member.incarnation;
@@ -92,8 +94,8 @@ impl View {
 
     /// The required nodes of `me`: `me` itself and its transitive seeds (its seeds, their seeds, and so on).
     ///
-    /// Returns `None` if `me` is not a transitive seed of every required node. The nodes that do not depend
-    /// on `me` can form a cluster without it, so one of them must propose.
+    /// Returns `None` if some required nodes do not have `me` as a transitive seed. Those nodes can form a
+    /// cluster without `me`, so one of them must propose the cluster, and `me` must not.
     ///
     /// # Errors
     /// The reason that the required nodes cannot form a cluster yet: an unreachable seed, an unresponsive
@@ -133,7 +135,8 @@ impl View {
     }
 }
 
-/// All nodes that have `me` as a transitive seed, and `me` itself.
+/// All nodes that have `me` as a transitive seed, and `me` itself. `listed_by` maps each node to the nodes
+/// that have it in their seed lists.
 fn transitive_dependents(me: NodeId, listed_by: &BTreeMap<NodeId, Vec<NodeId>>) -> BTreeSet<NodeId> {
     let mut reached = BTreeSet::from([me]);
     let mut to_visit = vec![me];

@@ -1,18 +1,18 @@
 //! Clock agreement by median vote. Determines the *cluster time* that a node uses for timestamps and expiry:
 //! its own wall clock, unless the other members' clocks outvote it.
 //!
-//! An operator or a bad time server can set a wall clock wrong, but cannot change the monotonic clock. The
-//! cluster time is therefore kept as an *offset* from the monotonic clock, and checked against the wall clock
-//! once a second. In that check, called a *round*, the local wall clock counts as one vote, and so does the
-//! wall clock of each member that was recently measured. A vote is that clock's offset from the local
-//! monotonic clock. At least half of the votes lie on either side of the median, so a minority of wrong
-//! clocks cannot move it outside the range of the correct ones. (Lamport and Melliar-Smith, "Synchronizing
-//! Clocks in the Presence of Faults", 1985, use the mean after discarding outliers. Gyre does not, because a
-//! wrong clock that is not discarded still shifts the mean.) The median determines the cluster time as
-//! follows:
+//! An operator or a bad time server can set a wall clock to the wrong time, but cannot change the monotonic
+//! clock. The cluster time is therefore kept as an *offset* from the monotonic clock, and checked against the
+//! wall clock once a second. In that check, called a *round*, the local wall clock counts as one vote, and so
+//! does the wall clock of each member that was recently measured. A vote is that clock's offset from the
+//! local monotonic clock. At least half of the votes lie on either side of the median, so a minority of wrong
+//! clocks cannot move the median outside the range of the correct clocks. (Lamport and Melliar-Smith,
+//! "Synchronizing Clocks in the Presence of Faults", 1985, use the mean after discarding outliers. Gyre does
+//! not, because a wrong clock that is not discarded still shifts the mean.) The median determines the cluster
+//! time as follows:
 //!
-//! - If the wall clock is within the allowed drift of the median, the cluster time is the unmodified wall
-//!   clock.
+//! - If the wall clock differs from the median by no more than the *allowed drift* (the configured limit on
+//!   the difference between two members' clocks), the cluster time is the unmodified wall clock.
 //! - Otherwise the cluster time is the median, until the wall clock is correct again.
 //!
 //! Between rounds the cluster time advances with the monotonic clock, so a wall clock jump has no effect
@@ -22,30 +22,32 @@
 //! The node picks the offset nearest to its previous cluster time. A clock that jumps is thus outvoted even
 //! in a two-node cluster, because both nodes can tell from their monotonic clocks which one jumped.
 //!
-//! A node that has just started has no previous cluster time, and uses the median of its peers' cluster times
-//! instead. If no peer has one, the node takes the lower median. However, if the timestamps that it issued
-//! before the restart would then lie in the future, the lower median must come from a clock that was set
-//! back, so the node takes the higher median. Of two plausible clocks, the earlier one is preferred because
-//! it does less harm if it is wrong: a write whose timestamp is in the past is superseded by later writes,
-//! whereas a write whose timestamp is in the future keeps overriding them.
+//! A node that has just started has no previous cluster time, so it picks the offset nearest to the median of
+//! its peers' cluster times. If no peer has a cluster time either, the node normally takes the lower of the
+//! two medians of the votes. It takes the upper median only if the lower one is earlier than timestamps that
+//! the node issued before it restarted, because the lower median must then come from a clock that was set
+//! back. Of two plausible clocks, the earlier one is preferred because it does less harm if it is wrong: a
+//! write whose timestamp is in the past is superseded by later writes, whereas a write whose timestamp is in
+//! the future keeps overriding later writes.
 //!
 //! **Unreachable members.** The cluster time jumps by more than the allowed drift only if recent votes from a
-//! majority of all members support the jump. A majority of the reachable ones is not enough: if three of five
-//! members are reachable, two wrong clocks would outvote the third, although they are a minority of the
-//! cluster. Without such a majority, the previously agreed time keeps advancing with the monotonic clock. A
-//! single-node cluster trusts its wall clock immediately, since no peer could ever confirm it.
+//! majority of all members support the jump. A majority of the reachable members is not enough: if three of
+//! five members are reachable, two wrong clocks would outvote the third, although they are a minority of the
+//! cluster. As long as no majority of all members supports a jump, the previous cluster time keeps advancing
+//! with the monotonic clock. A single-node cluster trusts its wall clock immediately, since there is no peer
+//! that could ever confirm the time.
 //!
 //! **Startup.** A node has no cluster time, and must not issue timestamps, until it has the votes of a
 //! majority, or until [`STARTUP_WAIT_MS_MAX`] has elapsed. In a large cluster, [`VOTES_NEEDED_MAX`] votes
 //! count as a majority.
 //!
-//! Peers vote with their wall clocks, not their cluster times. Otherwise nodes that follow each other could
-//! drift away together.
+//! Peers vote with their wall clocks, not their cluster times. Otherwise nodes could keep adopting each
+//! other's cluster times, and together move further and further from the real time.
 //!
-//! If a majority's wall clocks were wrong, all nodes have issued timestamps from the wrong time. When those
-//! clocks are set back, most members' hybrid logical clocks (HLCs) remain ahead of the cluster time.
-//! [`ClockVerdict::majority_hlc`] reports the HLC that a majority has reached, so that nodes do not reject
-//! each other's messages for drift.
+//! While the wall clocks of a majority are too far ahead, all nodes issue timestamps that lie in the future.
+//! After those clocks have been corrected, most members' hybrid logical clocks (HLCs) remain ahead of the
+//! cluster time. [`ClockVerdict::majority_hlc`] reports the HLC that a majority has reached, so that nodes do
+//! not reject each other's messages for having timestamps that are too far ahead.
 
 use std::collections::BTreeMap;
 
@@ -75,7 +77,7 @@ pub const SAMPLE_AGE_MS_MAX: u64 = 60_000;
 /// older sample may show a wrong clock that has since been fixed.
 pub const FRESH_SAMPLE_AGE_MS_MAX: u64 = 5_000;
 /// After a restart, the HLC starts from a persisted upper bound on the timestamps that the node has issued.
-/// This is how far that bound may be ahead of the last issued timestamp, in milliseconds.
+/// That bound is ahead of the last issued timestamp by at most this many milliseconds.
 const PERSISTED_BOUND_LEAD_MS_MAX: u64 = 1_000;
 /// A sample is discarded if its error bound exceeds both half of the allowed drift and this value, in
 /// microseconds.
@@ -84,15 +86,16 @@ const TOLERATED_ERROR_US: u64 = 50_000;
 /// The state of this node's wall clock relative to its peers' clocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ClockState {
-    /// The node has started and has not yet compared its clock.
+    /// The node has just started, and has not yet compared its clock with enough peers to have a cluster
+    /// time.
     #[default]
     Settling,
     /// The clock is within the allowed drift of the median, or there are no peers.
     Agreed,
-    /// The clock is outside the allowed drift, so the cluster time follows the peers.
+    /// The clock differs from the median by more than the allowed drift, so the cluster time is the median.
     Outvoted,
-    /// The clock has jumped and too few peers are reachable to confirm it, so the previous cluster time keeps
-    /// advancing with the monotonic clock.
+    /// The clock has jumped and too few peers are reachable to confirm the jump, so the previous cluster time
+    /// keeps advancing with the monotonic clock.
     Unconfirmed,
 }
 
@@ -140,7 +143,7 @@ impl Skew {
     }
 }
 
-/// A node's clock agreement state. See the [module](self).
+/// A node's clock agreement state. The [module documentation](self) describes the algorithm.
 #[derive(Clone, Debug)]
 pub struct ClockAgreement {
     drift_us_max: i64,
@@ -203,7 +206,7 @@ impl ClockAgreement {
         if sample.error_us(now) > TOLERATED_ERROR_US.max(self.drift_us_max.unsigned_abs() / 2) {
             return;
         }
-        let combined = self.samples.get(&peer).map_or(sample, |combined| combined.combine(sample, now));
+        let combined = self.samples.get(&peer).map_or(sample, |previous| previous.combine(sample, now));
         self.samples.insert(peer, combined);
     }
 
@@ -255,7 +258,8 @@ impl ClockAgreement {
         self.last_probe.retain(|peer, _| members.contains(peer));
     }
 
-    /// Whether enough members have voted to establish a cluster time, or the startup wait has elapsed.
+    /// Whether a vote can be held: the node already has a cluster time, or it has the votes of a majority, or
+    /// [`STARTUP_WAIT_MS_MAX`] has elapsed.
     fn can_vote(&self, now: MonoMicros, member_count: usize) -> bool {
         let has_waited = now.micros_since(self.started) >= STARTUP_WAIT_MS_MAX * 1_000;
         self.has_cluster_time() || self.samples.len() + 1 >= votes_needed(member_count) || has_waited
@@ -311,14 +315,14 @@ impl ClockAgreement {
     }
 
     /// The highest HLC value that more than half of the members are known to have reached.
-    fn majority_hlc(&self, hlc: Hlc, members: usize) -> Hlc {
+    fn majority_hlc(&self, hlc: Hlc, member_count: usize) -> Hlc {
         let mut clocks: Vec<Hlc> = self.samples.values().map(|sample| sample.hlc).chain([hlc]).collect();
         clocks.sort_unstable_by(|a, b| b.cmp(a));
-        clocks.get(members / 2).copied().unwrap_or(Hlc::ZERO)
+        clocks.get(member_count / 2).copied().unwrap_or(Hlc::ZERO)
     }
 }
 
-/// The number of votes that counts as a majority of `members`.
+/// The number of votes that counts as a majority in a cluster of `member_count` members.
 fn votes_needed(member_count: usize) -> usize {
     (member_count / 2 + 1).min(VOTES_NEEDED_MAX)
 }

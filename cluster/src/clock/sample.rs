@@ -1,4 +1,5 @@
-//! A measurement of one peer's clock, by Cristian's algorithm ("Probabilistic Clock Synchronization", 1989).
+//! A *sample* is a measurement of one peer's clock, taken with Cristian's algorithm ("Probabilistic Clock
+//! Synchronization", 1989).
 //!
 //! This node sends a request, the *probe*, and the peer replies with a reading of its clock. The peer took
 //! that reading at some point during the round trip. The reading is assumed to be from the midpoint, so the
@@ -14,8 +15,9 @@ use gyre_storage::Hlc;
 use crate::message::ClockReading;
 use crate::time::MonoMicros;
 
-/// Assumed maximum drift rate between two clocks, in microseconds per second. A quartz clock drifts far less,
-/// but two clocks can diverge this fast while NTP is gradually correcting (slewing) them.
+/// The highest rate at which two clocks are assumed to drift apart, in parts per million (microseconds per
+/// second). A quartz clock drifts far less, but two clocks can diverge this fast while NTP is gradually
+/// correcting (slewing) them.
 const DRIFT_PPM: u64 = 1_000;
 
 /// A clock measurement with its error bound.
@@ -26,10 +28,11 @@ pub(super) struct Sample {
     /// Error bound of `offset_us` at the time of measurement, in microseconds.
     error_us: u64,
     measured_at: MonoMicros,
-    /// When the peer last replied.
+    /// When the peer last replied. This is later than `measured_at` if the offset from an earlier, more
+    /// precise measurement has been kept.
     responded_at: MonoMicros,
     /// The peer's cluster time (the time that it uses after clock agreement) minus its wall clock, or `None`
-    /// if it has no cluster time yet.
+    /// if the peer has no cluster time yet.
     pub(super) correction_us: Option<i64>,
     /// The peer's hybrid logical clock.
     pub(super) hlc: Hlc,
@@ -78,8 +81,9 @@ impl Sample {
         newer
     }
 
-    /// Of all offsets within this sample's error bound, returns the one nearest to `offset_us`. If the sample
-    /// is too imprecise to be distinguished from `offset_us`, the result is thus exactly `offset_us`.
+    /// The peer's true offset lies in the interval given by the measured offset plus or minus the error
+    /// bound. Returns the value in that interval that is nearest to the argument `offset_us`. If the argument
+    /// itself lies in the interval, it is returned unchanged.
     pub(super) fn nearest_to(&self, offset_us: i64, now: MonoMicros) -> i64 {
         let error = to_signed(self.error_us(now));
         offset_us.clamp(self.offset_us.saturating_sub(error), self.offset_us.saturating_add(error))
@@ -111,7 +115,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_true_offset_is_within_the_error_bound_for_asymmetric_delays(
+        fn the_true_offset_is_within_the_error_bound_even_if_the_delays_are_asymmetric(
             sent_at in 0..SECOND, request_us in 0..SECOND, reply_us in 0..SECOND, offset in 0..1_000 * SECOND,
         ) {
             let sample = measured(sent_at, request_us, reply_us, offset);
@@ -141,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_jump_is_detected_even_by_a_slow_response() {
+    fn a_slow_response_replaces_a_more_precise_sample_only_if_the_clock_has_jumped() {
         let precise = measured(0, 100, 100, 5_000 * SECOND);
         let now = at(10 * SECOND + 600_000);
         let slow = measured(10 * SECOND, 500_000, 100_000, 1_400 * SECOND);
@@ -153,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn offsets_within_the_error_bound_compare_as_equal() {
+    fn nearest_to_clamps_an_offset_to_the_error_bound_of_the_sample() {
         let sample = measured(0, 100, 300, 10 * SECOND);
         let now = at(400);
         let (offset, error) = (sample.offset_us, 201);

@@ -34,7 +34,7 @@ pub struct ControlOptions {
     pub node: NodeId,
     /// The actor ID for this process's counter and sibling cells. It changes on every start.
     pub actor: Actor,
-    /// Random seed for peer selection.
+    /// Seed of the random number generator that chooses the peers to gossip with.
     pub random_seed: u64,
     /// How long a coordinator waits for replicas.
     pub request_timeout: Duration,
@@ -49,8 +49,8 @@ pub struct ControlOptions {
 pub struct ControlSettings {
     pub gossip: GossipSettings,
     /// The grace period: the age that a tombstone must reach before tombstone GC removes it, and also how
-    /// long a member must be down before it expires. A period that reaches back before the Unix epoch
-    /// disables both tombstone GC and member expiry.
+    /// long a member must be down before it expires. A value greater than the time that has passed since the
+    /// Unix epoch disables both tombstone GC and member expiry.
     pub tombstone_grace: Duration,
     /// How long a node may be down before hints are no longer stored for it. Capped at half of
     /// `tombstone_grace`.
@@ -61,11 +61,13 @@ pub struct ControlSettings {
     /// Interval between anti-entropy sessions. If zero, anti-entropy runs only where rows are known to be
     /// missing.
     pub repair_interval: Duration,
-    /// Records per second that anti-entropy sends and receives.
+    /// Maximum number of records per second that anti-entropy sends and receives.
     pub repair_rate: u32,
-    /// Replaces `repair_rate` during a ring transition, for streaming.
+    /// The limit that applies instead of `repair_rate` during a ring transition, in which anti-entropy
+    /// streams data to the new owners.
     pub streaming_rate: u32,
-    /// An owner that is down for longer than this is replaced by the other nodes. Zero disables replacement.
+    /// If an owner is down for longer than this, the other nodes take over its slots. Zero disables this
+    /// automatic replacement.
     pub replace_after: Duration,
     /// Interval between runs of the expiry sweeper.
     pub sweep_interval: Duration,
@@ -97,7 +99,8 @@ impl Default for ControlSettings {
 #[derive(Clone, Copy, Debug)]
 pub struct ControlContext {
     pub now: Now,
-    /// The wall clock, in microseconds since the Unix epoch.
+    /// The uncorrected wall clock, in microseconds since the Unix epoch. In contrast, `now.wall` is the
+    /// cluster time.
     pub wall_us: u64,
     pub settings: ControlSettings,
     /// This process's incarnation number. It can increase while the process runs ([`crate::incarnation`]).
@@ -128,7 +131,7 @@ pub enum ControlInput {
     /// A peer has replied to a [`Message::Ping`](crate::message::Message::Ping) with its clock reading.
     ClockReading {
         peer: NodeId,
-        /// When the ping was sent. The ping carries this time as its nonce, and the reply echoes it.
+        /// When the ping was sent. The ping carries this time in its field `nonce`, and the reply echoes it.
         sent_at: MonoMicros,
         reading: ClockReading,
         /// The peer's hybrid logical clock when it replied.
@@ -161,20 +164,23 @@ pub enum ControlInput {
     },
     /// [`ControlEffect::Evict`] has completed and deleted `keys` keys.
     Evicted { keys: u64 },
-    /// Every coordinator has applied [`ControlEffect::Fence`], and all writes accepted before the fence are
-    /// stored.
+    /// The coordinator of every worker on this node has applied [`ControlEffect::Fence`], and all writes
+    /// accepted before the fence are stored.
     Fenced {
         /// The epoch of that fence.
         epoch: u64,
     },
-    /// An operator requests that this node compare all of its slots with their other replicas by
-    /// anti-entropy.
+    /// An operator requests that this node run anti-entropy for all of its slots, with the other replicas of
+    /// each slot.
     Repair,
-    /// An operator requests that every replica of these slots run anti-entropy for them.
+    /// An operator requests that anti-entropy run for these slots on all of their replicas.
     RepairEverywhere(SlotSet),
 }
 
 /// An action for the shell to perform.
+///
+/// Each worker of a node has its own [`Coordinator`](crate::coordinator::Coordinator). Below, "a coordinator"
+/// and "every coordinator" refer to these coordinators of the local node.
 #[derive(Debug)]
 pub enum ControlEffect {
     /// Send a message. If there is no link to `to`, the message is dropped, and the task that sent it either
@@ -219,7 +225,7 @@ pub enum ControlEffect {
         /// incarnation number under which the node reclaims its membership.
         rejoin_incarnation: Option<u64>,
     },
-    /// Exit with this message: the problem needs an operator.
+    /// Exit the process with this message, because of a problem that only an operator can resolve.
     Exit(String),
     /// Have every coordinator [reject](crate::coordinator::Coordinator::fence) requests from earlier epochs.
     /// Completes with [`ControlInput::Fenced`] once all coordinators reject such requests, and the writes
@@ -233,7 +239,7 @@ pub enum ControlEffect {
     /// The owners have chosen this plan (the assignment of slots to nodes for an epoch) by Paxos. Write it to
     /// the topology.
     PlanDecided(Box<Plan>),
-    /// Mark this member as expired in the topology.
+    /// Update the topology to mark the member that this vote names as expired.
     ExpireMember(ExpiryVote),
     /// Invalidate client-side cache entries for these changes.
     Invalidate(WriteNotifications),
@@ -253,7 +259,7 @@ pub enum ControlEvent {
     /// A peer sent a malformed message.
     MalformedMessage {
         peer: NodeId,
-        /// The protocol that the message belongs to.
+        /// The name of the protocol that the message belongs to, such as "gossip".
         description: &'static str,
     },
     /// Bootstrap is still waiting, for this reason.
@@ -265,13 +271,13 @@ pub enum ControlEvent {
     CorruptionDetected,
     /// Salvage has completed or failed.
     Salvaged {
-        /// Number of slots that may have lost rows.
+        /// Number of slots that may have lost rows, or the error if salvage has failed.
         lost: Result<usize, StorageError>,
         /// Whether those slots have other replicas.
         has_replicas: bool,
     },
-    /// The result of comparing this node's wall clock with its peers'. The event is repeated while this
-    /// node's clock is wrong.
+    /// The result of comparing this node's wall clock with its peers' clocks. The event is repeated
+    /// periodically as long as this node's clock is wrong.
     Clock(ClockVerdict),
     /// A peer's clock skew has exceeded the allowed drift, or is within the allowed drift again. Reported
     /// only while this node's own clock is correct.

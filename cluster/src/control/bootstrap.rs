@@ -14,9 +14,11 @@ use crate::wire::Malformed;
 
 /// Tick interval of the bootstrap state machine.
 const TICK: Duration = Duration::from_millis(100);
-/// Interval between repeated log messages while bootstrap waits for the same reason.
+/// Interval at which the log message that says what bootstrap is waiting for is repeated, as long as the
+/// message does not change.
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(10);
-/// Name of the metadata record that holds this node's [`Promise`] to the proposer of a cluster.
+/// Name of the metadata record that holds this node's [`Promise`]. When another node proposes to form a
+/// cluster, this node promises not to form any other cluster.
 const META_PROMISE: &str = "forming-promise";
 
 /// A change in the state of the connection to a seed.
@@ -35,7 +37,8 @@ pub enum SeedEvent {
 /// Bootstrap state, kept until the node belongs to a cluster.
 pub(super) struct BootstrapState {
     core: Bootstrap,
-    /// The last connection error of each seed, by its index in the settings.
+    /// The last error that occurred when connecting to each seed, keyed by the seed's index in the configured
+    /// list of seeds.
     seed_errors: BTreeMap<usize, String>,
     /// The last logged reason for waiting, and when it was logged.
     last_logged: (String, MonoMicros),
@@ -66,7 +69,7 @@ impl Control {
     }
 
     /// Passes a timer tick to the bootstrap state machine, and logs what bootstrap is waiting for. Returns
-    /// when the next tick is due.
+    /// the time at which the next tick is due.
     pub(super) fn run_bootstrap(
         &mut self,
         context: &ControlContext,
@@ -85,7 +88,7 @@ impl Control {
         now + TICK
     }
 
-    /// The reason that bootstrap is waiting; empty once the cluster exists.
+    /// What bootstrap is waiting for. Empty once this node belongs to a cluster.
     pub fn bootstrap_wait_reason(&self) -> &str {
         self.bootstrap.as_ref().map_or("", |state| &state.last_logged.0)
     }
@@ -145,8 +148,9 @@ impl Control {
     ) {
         for effect in core_effects {
             effects.push(match effect {
-                // The promise must be persisted before the following messages are sent. The write blocks the
-                // control plane on disk I/O, but happens only a few times in a node's lifetime.
+                // The promise must be persisted before the messages in the remaining effects are sent,
+                // because one of them tells the proposer about the promise. The write blocks the control
+                // plane on disk I/O, but happens only a few times in a node's lifetime.
                 bootstrap::BootstrapEffect::SavePromise(promise) => {
                     let Err(error) = self.store.meta_put(META_PROMISE, &promise.encode()) else { continue };
                     let reason = format!("cannot persist the bootstrap promise: {error}");

@@ -1,5 +1,5 @@
-//! Drives clock agreement: asks the peers for readings of their clocks, and sets this node's time to the one
-//! that [`ClockAgreement`] computes from those readings.
+//! Drives clock agreement: asks the peers for readings of their clocks, and lets [`ClockAgreement`] compute
+//! this node's cluster time from those readings.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,7 +17,8 @@ use crate::time::MonoMicros;
 /// Interval between repeated warnings that this node's clock is wrong.
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How long a starting node waits for all of its workers to connect to their peers.
+/// Maximum time for which a starting node waits for all of its workers to connect to the node's peers before
+/// it serves clients.
 const CONNECT_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// State of the clock comparison.
@@ -72,7 +73,8 @@ impl Clocks {
 }
 
 impl Control {
-    /// Compares clocks, then requests the next readings from peers. Returns when the next comparison is due.
+    /// Compares clocks, then requests the next readings from peers. Returns the time at which the next
+    /// comparison is due.
     pub(super) fn sync_clocks(
         &mut self,
         context: &mut ControlContext,
@@ -116,8 +118,9 @@ impl Control {
         self.clock.set_offset(verdict.offset_us);
         context.now = self.clock.at(now);
         self.clock.set_majority_hlc(verdict.majority_hlc);
-        // Marking the clock as trusted lets the node start to serve clients. Delay that, for a limited time,
-        // until the workers are also connected to the peers whose clocks the control plane has compared.
+        // Marking the clock as trusted lets the node start to serve clients. The control plane has reached
+        // enough peers to compare clocks, but the workers have connections of their own, and client requests
+        // would fail without them. So wait for the workers to connect, but no longer than `CONNECT_WAIT_MAX`.
         let has_waited = now.since(self.started_at) >= CONNECT_WAIT_MAX;
         if agreement.has_cluster_time() && (context.are_workers_linked || has_waited) {
             self.clock.set_trusted(true);
@@ -127,8 +130,9 @@ impl Control {
 }
 
 /// Requests a reading of `peer`'s clock. The request carries its send time, which the reply echoes, so this
-/// node need not remember the request. The echoed time is always from this process's monotonic clock, because
-/// the reply returns on the same link.
+/// node need not remember the request. The echoed time cannot come from the monotonic clock of an earlier run
+/// of this node, because the reply returns on the link that carried the request, and no link survives a
+/// restart.
 fn clock_probe(context: &ControlContext, peer: NodeId) -> ControlEffect {
     send(peer, &Message::Ping { nonce: context.now.mono.0 })
 }

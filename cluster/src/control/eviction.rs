@@ -1,9 +1,10 @@
 //! Drives eviction, which keeps the data within its size limit ([`crate::evict`]).
 //!
-//! A key's primary decides whether to evict the key, so it needs to know how much the key is read. A read
-//! does not always reach the primary, so the other replicas send it their access counts. Each entry of that
-//! message is the key's hash (`u64`), followed by its number of recent reads (`u16`). A lost message is not
-//! resent, because it only makes the choice of keys to evict less accurate.
+//! A key's primary decides whether to evict the key, so it needs to know how often the key is read. A read
+//! does not always reach the primary, so the other replicas send the primary their access counts in a
+//! [`Message::KeyUsage`]. Each entry of that message is a key's hash (`u64`), followed by the number of
+//! recent reads of that key (`u16`). A lost message is not resent, because the loss only makes the choice of
+//! keys to evict less accurate.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,7 +25,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const CHECK_INTERVAL_IDLE: Duration = Duration::from_secs(1);
 
 impl Control {
-    /// Advances eviction, and returns when it should next run.
+    /// Advances eviction, and returns the time at which it should next run.
     pub(super) fn evict(&mut self, context: &ControlContext, effects: &mut Vec<ControlEffect>) -> MonoMicros {
         let limit = context.settings.data_limit;
         if limit.bytes > 0 && limit.policy.needs_access_tracking() {
@@ -44,8 +45,8 @@ impl Control {
         context.now.mono + if limit.bytes > 0 { CHECK_INTERVAL } else { CHECK_INTERVAL_IDLE }
     }
 
-    /// Handles a page of keys whose sizes the store has measured, and evicts the keys that the evictor
-    /// selects.
+    /// Handles a page (one batch) of keys whose sizes the store has measured, and evicts the keys that the
+    /// evictor selects.
     pub(super) fn on_measured(
         &mut self,
         context: &ControlContext,
@@ -74,7 +75,8 @@ impl Control {
 
     pub(super) fn on_access_counts(&self, bytes: &[u8]) -> Result<(), Malformed> {
         let mut reader = Reader::new(bytes);
-        // `end` returns an error as long as unread bytes remain.
+        // Read entries until the message is exhausted: `Reader::end` returns an error as long as unread bytes
+        // remain.
         while reader.end().is_err() {
             self.store
                 .access_stats()

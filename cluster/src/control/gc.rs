@@ -1,8 +1,11 @@
 //! Drives tombstone GC and member expiry, and keeps this node's retention floor up to date.
 //!
 //! The *retention floor* is the timestamp of the oldest data that a node holds for other nodes, such as
-//! hints. Tombstones newer than any node's floor must be kept, because delivering that data could otherwise
-//! bring deleted keys back. The *grace period* is the setting `tombstone-grace`.
+//! hints. A tombstone must be kept if it is newer than the floor of at least one node. Otherwise that node
+//! could later deliver an older value, and bring the deleted key back.
+//!
+//! *Member expiry* marks a member as expired once it has been down for longer than the *grace period* (the
+//! setting `tombstone-grace`), so that tombstone GC can continue without that member.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +26,7 @@ use crate::tombstone_gc::retention::RowHolder;
 use crate::tombstone_gc::{self, TombstoneGc, is_fully_repaired};
 use crate::wire::Malformed;
 
-/// Interval between checks of member liveness and of whether tombstone GC can run.
+/// Interval at which this node checks which members are down, and whether tombstone GC can run.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The retention floor is recomputed this many times per grace period, but at most once per
 /// `FLOOR_INTERVAL_MIN`.
@@ -37,7 +40,7 @@ const ORPHAN_AGE_DIVISOR: u32 = 2;
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Control {
-    /// Advances tombstone GC, and returns when it should next run.
+    /// Advances tombstone GC, and returns the time at which it should next run.
     pub(super) fn run_gc(
         &mut self,
         context: &ControlContext,
@@ -77,7 +80,7 @@ impl Control {
         next_run
     }
 
-    /// Handles a peer's tombstone GC report.
+    /// Handles a tombstone GC message from a peer.
     pub(super) fn on_gc_message(
         &mut self,
         context: &ControlContext,
@@ -120,8 +123,8 @@ impl Control {
     }
 
     /// Recomputes the retention floor. A node that started with an empty disk first has to complete
-    /// anti-entropy for all of its slots with all of their replicas: until then it may lack data, and it does
-    /// not gossip a floor to its peers.
+    /// anti-entropy for all of its slots with every other replica of those slots. Until then the node may
+    /// lack data, so it neither computes a floor nor gossips one to its peers.
     pub(super) fn update_retention_floor(
         &mut self,
         context: &ControlContext,
@@ -172,16 +175,16 @@ impl Control {
     }
 
     /// Whether tombstone GC can run: it is enabled, the cluster exists, this node has checked its clock
-    /// against its peers' clocks, and the store has not failed. A grace period that reaches back before the
-    /// Unix epoch disables tombstone GC.
+    /// against its peers' clocks, and the store has not failed. Tombstone GC is disabled if the grace period
+    /// is longer than the time that has passed since the Unix epoch.
     fn can_run_gc(&self, context: &ControlContext) -> bool {
         let is_gc_enabled = context.now.wall.0 > millis(context.settings.tombstone_grace);
         is_gc_enabled && self.topology.is_some() && self.clock.is_trusted() && self.store.poisoned().is_none()
     }
 
-    /// The retention floors of all members, including this node. While any member is expired, a floor counts
-    /// only if its node has the same topology as this node. Only then is it certain that the node knows of
-    /// the expired members, and rejects their old data.
+    /// The retention floors of all members, including this node. While any member is expired, a peer's floor
+    /// is included only if that peer has the same topology as this node. Only then is it certain that the
+    /// peer knows which members are expired, and will reject their old data.
     fn retention_floors(&self) -> BTreeMap<NodeId, Hlc> {
         let required_topology = self.topology.as_ref().filter(|_| !self.expired_members.is_empty());
         let required_topology = required_topology.map(|topology| TopologyFingerprint::of(topology));
@@ -204,6 +207,7 @@ impl Control {
                 let observed = ObservedMember {
                     is_up: self.is_alive(member.id),
                     incarnation: member.incarnation,
+                    // A node gossips a floor only once it has all of its data.
                     has_complete_data: node_state
                         .is_some_and(|node_state| node_state.retention_floor.is_some()),
                     votes: node_state.map(|node_state| node_state.expiry_votes.clone()).unwrap_or_default(),

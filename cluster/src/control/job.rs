@@ -39,14 +39,15 @@ pub enum StorageJob {
         after: Option<Hint>,
         limit: usize,
     },
-    /// Delete the hints whose records the node `target` has acknowledged. Then delete those rows of the
-    /// hinted keys that this node held only as a fallback.
+    /// Delete hints after the node `target` has acknowledged the records of their keys. If this node stored
+    /// such a record only because it was a fallback, delete the record's rows as well.
     DropHints {
         target: NodeId,
         /// The hints whose records have been delivered.
         replayed: Vec<DeliveredHint>,
     },
-    /// A step of a pass that deletes expired hints.
+    /// Delete expired hints. One *pass* over all hints takes several of these jobs, and `pass` says where
+    /// this job continues.
     ExpireHints {
         pass: HintExpiryPass,
         /// Hints older than this are deleted.
@@ -65,7 +66,7 @@ pub enum StorageJob {
     ReadMarks,
     /// Clear these repair marks.
     ClearMarks(Vec<(Slot, Hlc)>),
-    /// Delete records that were held for other nodes.
+    /// Delete records that this node held only for other nodes, now that it has handed them off.
     DeleteRecords(Vec<KeyRecord>),
     /// Persist the verified times of anti-entropy. This also syncs every row that was committed earlier to
     /// disk.
@@ -74,7 +75,7 @@ pub enum StorageJob {
     SaveVote(Vec<u8>),
     /// Raise the GC watermarks of these slots.
     RaiseWatermarks(Vec<(Slot, GcWatermark)>),
-    /// A step of tombstone GC.
+    /// A step of tombstone GC: remove (*purge*) the tombstones that are older than their slot's GC watermark.
     Purge {
         /// The slots, each with the ring position at which to resume.
         slots: Vec<(Slot, Option<u64>)>,
@@ -88,7 +89,7 @@ pub enum StorageJob {
         ring: Arc<Ring>,
         /// This node and its current actor.
         holder: RowHolder,
-        /// This node's hybrid logical clock.
+        /// The value of this node's hybrid logical clock when the job was created.
         clock: Hlc,
         /// Orphaned rows older than this are deleted.
         delete_before: Hlc,
@@ -103,7 +104,7 @@ pub enum StorageJob {
     },
     /// Salvage corrupt files: replace them with their readable contents.
     Salvage {
-        /// Whether other replicas hold the same data.
+        /// Whether other nodes have replicas of this node's data.
         has_replicas: bool,
     },
     /// Compact all files to reclaim the space of deleted data.
@@ -133,7 +134,8 @@ pub enum JobResult {
     VoteSaved(Result<(), StorageError>),
     /// Result of [`StorageJob::RaiseWatermarks`].
     WatermarksRaised(Result<(), StorageError>),
-    /// Result of [`StorageJob::Purge`]: one entry for each slot that the step reached, in order.
+    /// Result of [`StorageJob::Purge`]: one entry for each slot that the step examined, in the order of the
+    /// request. The step may end before it has examined all requested slots.
     Purged(Result<Vec<PurgeStep>, StorageError>),
     /// Result of [`StorageJob::ComputeRetentionFloor`]: the retention floor.
     RetentionFloor(Result<Hlc, StorageError>),
@@ -183,8 +185,10 @@ impl StorageJob {
             }
             StorageJob::Purge { slots, keys } => JobResult::Purged(store.purge_slots(&slots, keys)),
             StorageJob::ComputeRetentionFloor { ring, holder, clock, delete_before } => {
-                // Read the intents before `compute_floor` reads the hints. Applying an intent removes it and
-                // may create a hint, so in the opposite order both reads could miss that transaction's rows.
+                // `oldest_logged_timestamp` reads the transaction intents, and must run before
+                // `compute_floor` reads the hints. Applying an intent removes the intent and may create a
+                // hint. If the hints were read first and an intent were applied between the two reads,
+                // neither read would see that transaction's rows.
                 let retention_floor = |oldest_intent: Hlc| {
                     retention::compute_floor(store, &ring, &holder, clock.min(oldest_intent), delete_before)
                 };

@@ -13,15 +13,18 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before a failed salvage is retried.
 const SALVAGE_RETRY_DELAY: Duration = Duration::from_secs(600);
 
-/// Number of keys that one counting step scans. That takes a few milliseconds.
+/// Number of keys that one counting step scans. The store keeps a count of the keys in each slot, and a
+/// background scan brings these counts up to date in small steps. One step takes a few milliseconds.
 const STEP_KEYS: usize = 4_096;
-/// The pause after a counting step while there are no writes, as a multiple of the step's duration.
+/// After a counting step, the scan pauses for the step's duration multiplied by a *pause factor*. This is the
+/// pause factor while the node receives no writes.
 const PAUSE_FACTOR: u32 = 1;
-/// The pause factor during writes, while the row cache's key filter is still being built. The key filter is a
-/// Bloom filter that identifies absent keys without a disk read.
+/// The pause factor while the node receives writes and the row cache's key filter is still being built. The
+/// key filter is a Bloom filter that identifies absent keys without a disk read.
 const PAUSE_FACTOR_WARMUP: u32 = 4;
-/// The pause factor during writes once the key filter is complete. It is large because the writes soon make
-/// most of the recomputed per-slot key counts stale again, so counting faster would waste CPU time.
+/// The pause factor while the node receives writes and the key filter is complete. It limits counting to 2%
+/// of the time, because the writes soon make most of the recomputed per-slot key counts stale again, so
+/// counting faster would waste CPU time.
 const PAUSE_FACTOR_BUSY: u32 = 49;
 /// Delay before the next step if no keys remain to be counted, or if the step failed.
 const IDLE_PAUSE: Duration = Duration::from_millis(500);
@@ -29,9 +32,10 @@ const IDLE_PAUSE: Duration = Duration::from_millis(500);
 /// State of the maintenance tasks.
 #[derive(Default)]
 pub(super) struct Maintenance {
-    /// Number of rows committed at the last counting step.
+    /// Total number of rows that the store had committed when the last counting step ended.
     rows_at_last_count: u64,
-    /// Number of commits at the last full compaction; `None` if the disk has had free space since.
+    /// Total number of commits that the store had made when the last compaction to reclaim space started.
+    /// `None` if that compaction failed, or if the disk has had free space since then.
     commits_at_compaction: Option<u64>,
 }
 
@@ -67,8 +71,9 @@ impl Control {
         );
     }
 
-    /// Starts salvage as soon as corruption is detected: the readable data replaces the corrupt files. The
-    /// affected slots are marked for repair, so anti-entropy restores the lost rows.
+    /// Starts salvage as soon as corruption is detected. Salvage replaces the corrupt files with new ones
+    /// that hold all data that can still be read. The affected slots are marked for repair, so anti-entropy
+    /// restores the lost rows.
     pub(super) fn salvage(
         &mut self,
         context: &ControlContext,
@@ -133,7 +138,8 @@ impl Control {
         self.timers.schedule(Task::ReclaimSpace, context.now.mono + elapsed.max(CHECK_INTERVAL));
     }
 
-    /// Whether this node's data has other replicas. All slots have the same number of replicas.
+    /// Whether other nodes have replicas of this node's data. Checking slot 0 is enough, because all slots
+    /// have the same number of replicas.
     fn has_replicas(&self) -> bool {
         self.ring.replicas(0).len() > 1
     }

@@ -3,7 +3,7 @@
 //! Each task has its own pure core: bootstrap ([`crate::bootstrap`]), clock agreement ([`crate::clock`]),
 //! failure detection ([`crate::gossip`]), hinted handoff ([`crate::hints`]), anti-entropy
 //! ([`crate::repair`]), the expiry sweeper ([`crate::sweep`]), eviction ([`crate::evict`]), and tombstone GC
-//! with member expiry ([`crate::tombstone_gc`]). This module gives all of them the same view of the
+//! with member expiry ([`crate::tombstone_gc`]). This module gives all of these cores the same view of the
 //! membership, the peers and the time.
 //!
 //! The shell passes one [`ControlInput`] at a time to [`Control::step`] and performs the resulting
@@ -71,12 +71,12 @@ const NEVER: MonoMicros = MonoMicros(u64::MAX);
 /// Polling interval of tasks that must wait until this node has checked its clock against its peers' clocks.
 const CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The control plane of one node. See the [module](self).
+/// The control plane of one node. The [module documentation](self) explains how to drive it.
 pub struct Control {
     options: ControlOptions,
     started_at: MonoMicros,
-    /// After startup, disk I/O on the store goes through a [`StorageJob`], except for a few rare, small
-    /// metadata operations. Otherwise only the store's in-memory state is accessed directly.
+    /// After startup, the control plane uses this reference only for the store's in-memory state, and for a
+    /// few rare, small metadata operations. All other disk I/O goes through a [`StorageJob`].
     store: Arc<Store>,
     clock: Arc<HybridClock>,
     timers: Timers,
@@ -108,18 +108,22 @@ pub struct Control {
     evictor: Evictor,
     /// `None` until the cluster exists and this node has checked its clock against its peers' clocks.
     gc: Option<TombstoneGc>,
-    /// When the nodes that block tombstone GC were last logged, and which they were.
+    /// The time of the last log message about the nodes that block tombstone GC, and the nodes that it
+    /// listed.
     gc_blockers_logged: (MonoMicros, Vec<NodeId>),
     /// The *retention floor*: the timestamp of the oldest data, such as hints, that this node holds for other
     /// nodes. Zero while unknown.
     retention_floor: Hlc,
+    /// How long each of the other members has been down.
     downtimes: DowntimeTracker,
     transition: Transition,
-    /// The identity under which this node votes on ring transitions (its node ID and disk ID), and the Paxos
-    /// state of that identity.
+    /// This node's identity as a voter on ring transitions, and that voter's Paxos state. The identity
+    /// consists of the node ID and a *disk ID*, which changes if the node loses its disk and thus its earlier
+    /// votes.
     paxos: Option<(Voter, Paxos)>,
     /// Further Paxos failures are not logged until this time.
     paxos_log_muted_until: MonoMicros,
+    /// State of the task that invalidates client-side caches (`CLIENT TRACKING`).
     tracking: Tracking,
     maintenance: Maintenance,
 }
@@ -143,9 +147,10 @@ impl Control {
             ok_or_log(verified, "read the anti-entropy state, so all slots are compared again", effects);
         let downtimes = load_meta(&store, META_DOWNTIMES, |bytes| DowntimeTracker::new(node, bytes, now));
         let downtimes = ok_or_log(downtimes, "read member downtimes, so they restart from zero", effects);
-        // The coordinator of a write may ask a fallback for a further hint when another replica times out.
-        // Rows held as a fallback must not have been replayed and deleted by then, so their replay waits for
-        // twice the request timeout.
+        // A fallback delivers (*replays*) a row to the replica that missed it, and then deletes its own copy.
+        // But if a second replica times out, the coordinator of the write may ask the fallback to store a
+        // hint for that replica too, and the fallback must still have the row at that time. It therefore
+        // waits for twice the request timeout before it replays the row.
         let replay_config =
             ReplayConfig { settle_delay: options.request_timeout * 2, ..ReplayConfig::new(node, actor) };
         let ring = Arc::new(Ring::empty());
@@ -284,8 +289,8 @@ impl Control {
         &self.transition
     }
 
-    /// The persisted results of anti-entropy: when each slot was last known to be in sync with each other
-    /// replica.
+    /// The persisted results of anti-entropy: for each slot and each of its other replicas, the last time at
+    /// which this node was known to be in sync with that replica.
     pub fn verified(&self) -> &VerifiedTimes {
         self.repair.verified()
     }
@@ -308,7 +313,7 @@ impl Control {
         self.bootstrap = None;
         self.enter_epoch(effects);
         self.timers.schedule_soon(Task::RingTransition, context.now.mono);
-        // The members may have changed, and with them the set of clocks that determine the agreed time.
+        // The members may have changed, and with them the set of clocks that determine the cluster time.
         self.compare_clocks(context, effects);
         self.update_gossip_members(context);
         let members = self.ring.members().to_vec();
@@ -340,11 +345,12 @@ impl Control {
             Ok(Message::RingPaxos { bytes }) => {
                 ("Paxos", self.on_paxos_message(context, from, bytes, effects))
             }
-            Ok(Message::ChangesRequest { requested_at: sent_at, process, from: since }) => {
-                return self.on_changes_request(from, (sent_at, process, since), effects);
+            // To invalidate client-side caches, nodes ask each other which keys have changed.
+            Ok(Message::ChangesRequest { requested_at, process, from: since }) => {
+                return self.on_changes_request(from, (requested_at, process, since), effects);
             }
-            Ok(Message::Changes { requested_at: sent_at, process, changes }) => {
-                return self.on_changes_response(context, from, (sent_at, process, changes), effects);
+            Ok(Message::Changes { requested_at, process, changes }) => {
+                return self.on_changes_response(context, from, (requested_at, process, changes), effects);
             }
             _ => return,
         };
@@ -420,7 +426,8 @@ fn load_meta<T>(
     decode(bytes.as_deref()).map_err(|error| StorageError::Corrupt { detail: error.to_string() })
 }
 
-/// Returns the value of `result`, or logs that the operation named by `description` failed.
+/// Returns the value of `result`, or logs the error and returns `None`. The log message is "cannot" followed
+/// by `description`, which is therefore a phrase such as "read hints".
 fn ok_or_log<T>(
     result: Result<T, StorageError>,
     description: &'static str,

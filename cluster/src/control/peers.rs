@@ -35,7 +35,8 @@ impl Control {
         self.ring.replicas(slot).iter().copied().find(|&id| id == self.options.node || self.is_available(id))
     }
 
-    /// Whether `peer` is alive, according to this node's own link or to gossip.
+    /// Whether `peer` is alive: either this node has a link to the peer and does not consider it down, or
+    /// gossip reports that the peer is up.
     pub(super) fn is_alive(&self, peer: NodeId) -> bool {
         let is_reachable = self.peers.get(&peer).is_some_and(|peer| peer.is_linked && !peer.is_down);
         is_reachable || self.peer_view(peer).is_some_and(|view| view.liveness == Liveness::Up)
@@ -61,10 +62,10 @@ impl Control {
     ) {
         self.peers.entry(peer).or_default().is_linked = is_linked;
         if is_linked {
-            // If this node has just restarted, the peer may still consider it down, because it announced its
-            // shutdown. Send the peer this node's state now instead of in a later gossip round. A rolling
-            // restart stops the next node as soon as this node is connected, and the peer would then consider
-            // both nodes down.
+            // Send this node's state to the peer now, instead of in a later gossip round. If this node has
+            // just restarted, the peer may still consider it down, because this node announced its shutdown
+            // before it stopped. In a rolling restart, the next node is stopped as soon as this node is
+            // connected. Without this message, the peer would then consider both of those nodes down.
             let state = self.gossip.iter().map(|gossip| gossip.push_state(peer)).collect();
             self.apply_gossip_effects(context, state, effects);
         }
@@ -92,7 +93,8 @@ impl Control {
         });
     }
 
-    /// Notifies peers immediately when this node starts to shut down or the state of its store changes.
+    /// Notifies peers immediately when this node starts to shut down, or when the health of its store
+    /// changes.
     pub(super) fn announce_state_changes(
         &mut self,
         context: &ControlContext,
@@ -115,7 +117,7 @@ impl Control {
         self.apply_gossip_effects(context, core_effects, effects);
     }
 
-    /// Starts gossip, or updates its member list, from the topology.
+    /// Passes the members in the topology to gossip, and starts gossip if it is not running yet.
     pub(super) fn update_gossip_members(&mut self, context: &ControlContext) {
         let now = context.now.mono;
         let (Some(node_state), Some(topology)) = (self.node_state(context), &self.topology) else { return };

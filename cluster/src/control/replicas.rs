@@ -16,10 +16,10 @@ use crate::repair::{self, Repair};
 use crate::time::MonoMicros;
 use crate::wire::Malformed;
 
-/// If an anti-entropy step takes at least `THROTTLE_THRESHOLD`, its result is held back for this multiple of
-/// the step's duration. That delays the next step, so that large sessions leave CPU time for clients. The
-/// only step that can be slow is the one that updates the Merkle digests of the keys written since the last
-/// session, and the rate limit in [`Repair`] does not cover that work.
+/// If an anti-entropy step takes at least `THROTTLE_THRESHOLD`, its result is held back for `THROTTLE_FACTOR`
+/// times the step's duration. That delays the next step, so that large sessions leave CPU time for clients.
+/// The only step that can be slow is the one that updates the Merkle digests of the keys written since the
+/// last session, and the rate limit in [`Repair`] does not cover that work.
 const THROTTLE_FACTOR: u32 = 4;
 const THROTTLE_THRESHOLD: Duration = Duration::from_millis(2);
 /// The hint window (how long hints are kept for a node that is down) is capped at `tombstone-grace` divided
@@ -28,7 +28,7 @@ const HINT_WINDOW_DIVISOR: u32 = 2;
 
 impl Control {
     /// Advances hint replay: the delivery of missed writes to the nodes for which this node holds hints.
-    /// Returns when it should next run.
+    /// Returns the time at which hint replay should next run.
     pub(super) fn replay_hints(
         &mut self,
         context: &ControlContext,
@@ -66,9 +66,9 @@ impl Control {
         context.now.mono + self.hints.next_step_delay()
     }
 
-    /// Notifies the coordinators and peers immediately when the set of nodes for which this node holds hints
-    /// changes. Coordinators need that set for reads, because it tells them which replicas may have missed
-    /// writes that this node has.
+    /// Notifies this node's coordinators (one per worker) and its peers immediately when the set of nodes for
+    /// which this node holds hints changes. These nodes are the *hint targets*. Coordinators need to know
+    /// them for reads, because a hint target may have missed writes that this node has stored.
     fn announce_hint_targets(
         &mut self,
         context: &ControlContext,
@@ -108,7 +108,7 @@ impl Control {
         self.timers.schedule_soon(Task::Hints, now);
     }
 
-    /// Advances anti-entropy, and returns when it should next run.
+    /// Advances anti-entropy, and returns the time at which it should next run.
     pub(super) fn run_repair(
         &mut self,
         context: &ControlContext,
@@ -125,8 +125,8 @@ impl Control {
         context.now.mono + self.repair.next_tick_delay()
     }
 
-    /// Handles an operator's request to run anti-entropy. If `slots` is given, every replica of those slots
-    /// runs it for them. Otherwise this node runs it for all of its own slots.
+    /// Handles an operator's request to run anti-entropy. If `slots` is given, those slots are repaired on
+    /// all of their replicas. Otherwise this node runs anti-entropy for all of its own slots.
     pub(super) fn request_repair(
         &mut self,
         context: &ControlContext,
@@ -175,7 +175,7 @@ impl Control {
                 });
             }
             JobResult::MarksRead(marks) => {
-                let marks = ok_or_log(marks, "read repair marks", effects);
+                let marks = ok_or_log(marks, "read which slots are marked for repair", effects);
                 self.with_repair(context, effects, |repair, now, clock, core_effects| {
                     repair.on_marks_read(now, clock, marks, core_effects);
                 });
@@ -189,7 +189,7 @@ impl Control {
     }
 
     /// Handles the anti-entropy results that were held back (see `THROTTLE_FACTOR`) and are now due. Returns
-    /// when the next one is due.
+    /// the time at which the next held-back result is due.
     pub(super) fn release_throttled(
         &mut self,
         context: &ControlContext,

@@ -1,6 +1,6 @@
 //! Ring transitions: drives [`Transition`](crate::transition::Transition), and runs [Paxos](crate::paxos), by
-//! which the owners agree on each step. The value that they agree on is a [`Plan`]: the layout of the ring,
-//! and the transition in progress, if there is one.
+//! which the owners agree on each step. The value that they agree on is a [`Plan`], which consists of the
+//! layout of the ring and the transition in progress, if there is one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::topology::{Plan, Topology};
 use crate::transition::{self, MemberView, TransitionContext};
 use crate::wire::Malformed;
 
-/// Interval between checks of whether the ring has its desired layout.
+/// How often this node checks whether a ring transition must start or advance.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout of a proposal, after which another node may propose.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -70,14 +70,15 @@ impl Control {
         now + CHECK_INTERVAL
     }
 
-    /// Records that every worker of this node now rejects requests that were routed by the ring of an epoch
-    /// before `epoch`.
+    /// Records that the fence for `epoch` is in place: every worker of this node now rejects requests whose
+    /// replicas were chosen from the ring of an earlier epoch.
     pub(super) fn on_fenced(&mut self, context: &ControlContext, epoch: u64) {
         self.transition.on_fenced(epoch, self.clock.mark(context.now.wall));
         self.timers.schedule_soon(Task::RingTransition, context.now.mono);
     }
 
-    /// Enters the Paxos instance that chooses the successor of the current plan.
+    /// Joins the Paxos instance for the next epoch, in which the owners choose the plan that follows the
+    /// current one.
     pub(super) fn enter_epoch(&mut self, effects: &mut Vec<ControlEffect>) {
         let Some(topology) = &self.topology else { return };
         let (node, plan) = (self.options.node, &topology.plan);
@@ -147,7 +148,7 @@ impl Control {
                 }
                 paxos::PaxosEffect::Decided { value, .. } => match Plan::decode(&value) {
                     Ok(plan) => effects.push(ControlEffect::PlanDecided(Box::new(plan))),
-                    // Not expected: acceptors reject a plan that does not decode.
+                    // This should not happen, because acceptors reject a plan that cannot be decoded.
                     Err(_) => {
                         let peer = self.options.node;
                         effects.push(ControlEffect::Log(ControlEvent::MalformedMessage {
@@ -165,7 +166,8 @@ impl Control {
         }
     }
 
-    /// The observed state of the other members.
+    /// This node's view of each other member: whether it is up, how long it has been down, and its progress
+    /// in the ring transition.
     fn member_views(&self) -> BTreeMap<NodeId, MemberView> {
         let members = self.topology.iter().flat_map(|topology| topology.current_members());
         let others = members.map(|member| member.id).filter(|&id| id != self.options.node);

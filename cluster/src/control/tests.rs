@@ -22,11 +22,12 @@ struct Node {
     emitted: Vec<ControlEffect>,
 }
 
+/// A simulated cluster of two nodes, in which messages are delivered instantly.
 struct World {
     nodes: [Node; 2],
     now_ms: u64,
     settings: ControlSettings,
-    /// How long each job takes.
+    /// The duration that is reported to the control plane for each storage job.
     job_duration: Duration,
     /// How many inputs `World::deliver` has passed to the two control planes.
     steps: u64,
@@ -121,7 +122,8 @@ impl World {
         }
     }
 
-    /// Advances time by `ms`, from deadline to deadline.
+    /// Advances time by `ms` milliseconds, and delivers a tick to each node whenever one of its timers is
+    /// due.
     fn run_for(&mut self, ms: u64) {
         let end = self.now_ms + ms;
         loop {
@@ -152,17 +154,17 @@ impl World {
 }
 
 #[test]
-fn an_idle_control_plane_takes_few_steps() {
+fn an_idle_control_plane_wakes_up_infrequently() {
     let mut world = World::new();
     world.run_for(60_000);
     let before = world.steps;
     world.run_for(60_000);
     let steps = world.steps - before;
-    assert!((60..6_000).contains(&steps), "two idle nodes take {steps} steps per minute");
+    assert!((60..6_000).contains(&steps), "two idle nodes handled {steps} inputs in one minute");
 }
 
 #[test]
-fn peers_mark_each_other_up_and_replicas_converge() {
+fn peers_see_each_other_as_up_and_replicas_converge() {
     let mut world = World::new();
     (0..50).for_each(|key| world.set(key % 2, &format!("key-{key}")));
     world.run_for(30_000);
@@ -174,7 +176,7 @@ fn peers_mark_each_other_up_and_replicas_converge() {
 }
 
 #[test]
-fn slow_anti_entropy_steps_are_throttled() {
+fn anti_entropy_is_throttled_when_its_storage_jobs_are_slow() {
     let converged_after = |job_duration| {
         let mut world = World::new();
         world.job_duration = job_duration;
@@ -210,7 +212,7 @@ fn a_hint_is_replayed_once_its_target_is_connected() {
 }
 
 #[test]
-fn a_node_with_a_wrong_clock_uses_the_cluster_time_from_its_first_timestamp() {
+fn a_node_with_a_wrong_clock_uses_the_cluster_time_even_for_its_first_timestamp() {
     let clock = Arc::new(HybridClock::default());
     clock.set_trusted(false);
     let an_hour_ahead = |now_ms| {

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use crate::time::MonoMicros;
 
-/// The delay of [`Timers::schedule_soon`]. A task processes all inputs that arrive within this time in one
-/// run.
+/// The delay of [`Timers::schedule_soon`]. It lets a task process all inputs that arrive during the delay in
+/// a single run.
 const BATCH_WINDOW: Duration = Duration::from_millis(2);
 /// Minimum delay between two runs of a task. Without it, a task that is always due would run in an endless
-/// loop, because the current time does not change during one step of the control plane.
+/// loop, because the control plane runs tasks until none is due, and its value of the current time does not
+/// change meanwhile.
 const RESCHEDULE_DELAY_MIN: Duration = Duration::from_millis(1);
 
 /// A background task of the control plane.
@@ -23,19 +24,23 @@ pub(super) enum Task {
     Gossip,
     Hints,
     Repair,
-    /// Passes on the results of anti-entropy's storage jobs that were held back to slow anti-entropy down.
+    /// Anti-entropy is throttled by delaying the results of its storage jobs. This task delivers those
+    /// results once the delay has passed.
     ThrottledRepair,
     Sweep,
     Evict,
     TombstoneGc,
-    /// Computes the retention floor: the timestamp of the oldest data that this node holds for other nodes.
+    /// Computes the retention floor: the timestamp of the oldest data that this node holds for other nodes,
+    /// for example in hints. Tombstone GC must not advance past it.
     RetentionFloor,
+    /// Tracks how long members have been down, so that those that stay down for too long can be marked as
+    /// expired.
     MemberExpiry,
-    /// Key counting.
+    /// Updates this node's key counts.
     CountKeys,
     /// Salvage of corrupt files.
     Salvage,
-    /// Reclaiming space on a full disk.
+    /// Reclaims space on a full disk.
     ReclaimSpace,
     /// Ring transitions (rebalancing).
     RingTransition,
@@ -91,7 +96,7 @@ impl Timers {
         *scheduled = deadline.min(*scheduled);
     }
 
-    /// Schedules `task` after a short batching delay, since more input for it may follow.
+    /// Schedules `task` to run after a short delay, so that it can handle any further inputs in the same run.
     pub(super) fn schedule_soon(&mut self, task: Task, now: MonoMicros) {
         self.schedule(task, now + BATCH_WINDOW);
     }

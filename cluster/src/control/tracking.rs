@@ -1,13 +1,14 @@
 //! Invalidation for client-side caching: finds the keys that have changed ([`crate::tracking`]).
 //!
-//! While any client tracks keys, this node polls its own store and every other member for the keys changed
-//! since the last poll. A write acknowledged at QUORUM is stored on a majority of its key's replicas, so at
-//! least one of the members that answer the poll reports it. Members report every new row, whether it arrived
-//! by a write, a repair or a hint. A member that is considered up but does not reply in time may have
-//! unreported changes. In that case all cache entries are invalidated, and clients may cache nothing until
-//! the member replies or is considered down. Therefore no cache entry stays outdated for longer than the
-//! *staleness bound* ([`tracking_staleness`](super::ControlSettings::tracking_staleness)), even if messages
-//! are lost.
+//! While any client has enabled `CLIENT TRACKING`, this node polls its own store and every other member for
+//! the keys changed since the last poll. A write acknowledged at QUORUM is stored on a majority of its key's
+//! replicas, so the poll finds it as long as one replica of that majority answers. Members report every new
+//! row, whether it arrived by a write, by a repair or by hinted handoff.
+//!
+//! A member that is considered up but does not reply in time may have unreported changes. In that case all
+//! cache entries are invalidated, and clients may cache nothing until the member replies or is considered
+//! down. Therefore no cache entry stays outdated for longer than the *staleness bound*
+//! ([`tracking_staleness`](super::ControlSettings::tracking_staleness)), even if messages are lost.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,7 +29,8 @@ const POLLS_PER_STALENESS_BOUND: u32 = 20;
 #[derive(Debug, Default)]
 pub(super) struct Tracking {
     is_enabled: bool,
-    /// Sequence number of the first local change that has not been reported.
+    /// The store numbers its changes sequentially. This is the number of the first local change that has not
+    /// been passed on to the clients yet.
     next_local_change: u64,
     members: BTreeMap<NodeId, PollState>,
     /// Whether clients may cache, according to the last [`ControlEffect::Invalidate`] that was emitted.
@@ -40,17 +42,18 @@ pub(super) struct Tracking {
 struct PollState {
     /// When the outstanding poll was sent.
     sent_at: Option<MonoMicros>,
-    /// When the last answered poll was sent. All changes up to that time are known.
+    /// The time at which this node sent the most recent poll that the member has answered. This node knows of
+    /// all changes on the member up to that time.
     complete_as_of: Option<MonoMicros>,
     /// Identifies the member's process that answered the last poll. The value changes when the member
     /// restarts.
     process: u64,
-    /// Sequence number of the first change that this process has not reported yet.
+    /// Sequence number of the first change that the member's process has not reported yet.
     next_change: u64,
 }
 
 impl Tracking {
-    /// Whether every member has replied to a poll sent within the last `timeout`.
+    /// Whether every polled member has replied to a poll sent within the last `timeout`.
     fn is_complete(&self, now: MonoMicros, timeout: Duration) -> bool {
         self.members.values().all(|member| member.complete_as_of.is_some_and(|at| now.since(at) < timeout))
     }
@@ -81,7 +84,8 @@ impl Control {
             return NEVER;
         }
         let (now, staleness) = (context.now.mono, context.settings.tracking_staleness);
-        // The last quarter of the bound is reserved for notifying the clients.
+        // Members have three quarters of the staleness bound to reply. The last quarter is reserved for
+        // notifying the clients.
         let (poll_interval, timeout) = (staleness / POLLS_PER_STALENESS_BOUND, staleness * 3 / 4);
         let members: Vec<NodeId> = self
             .topology
@@ -114,8 +118,8 @@ impl Control {
     }
 
     /// Replies to a member's poll with the local changes from sequence number `since` on. Sequence numbers
-    /// are valid only within one process, so if `process` is not the current one, the reply says that any key
-    /// may have changed.
+    /// are valid only within one process, so if this node has restarted and `process` refers to its previous
+    /// process, the reply says that any key may have changed.
     pub(super) fn on_changes_request(
         &self,
         from: NodeId,
@@ -149,8 +153,8 @@ impl Control {
         );
     }
 
-    /// Reports the changed keys, and whether clients may cache. If `changes` is `None`, or if clients have
-    /// just lost the permission to cache, all cache entries are invalidated.
+    /// Emits an effect that lists the changed keys and says whether clients may cache values. If `changes` is
+    /// `None`, or if caching was allowed until now and no longer is, all cache entries are invalidated.
     fn emit_invalidation(
         &mut self,
         now: MonoMicros,

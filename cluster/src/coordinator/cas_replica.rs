@@ -18,9 +18,10 @@ use crate::message::{CasMode, Message, Reason, RequestId};
 use crate::node::NodeId;
 use crate::time::Now;
 
-/// The tag in the request ID of the local read (see [`OpId::request`]).
+/// Each request ID contains a tag, called `round` in the code, that identifies a step of the operation (see
+/// [`OpId::request`]). This is the tag of the local read.
 const READING: u8 = 1;
-/// The tag in the request ID of the local write.
+/// The tag of the local write.
 const STORING: u8 = 2;
 
 impl Coordinator {
@@ -118,9 +119,10 @@ impl Coordinator {
                 };
                 self.drive(shell, now, op, |operation, cx| operation.on_response(cx, decision));
             }
-            // A duplicate message: the reply follows once the row is stored.
+            // This decision is a duplicate. The reply to the original is sent once the row is stored.
             Some(Phase::Storing) => {}
-            // The prepared row was dropped, and another row may have been accepted since.
+            // The row can no longer be committed: this node has dropped it, for example after a timeout, and
+            // may have accepted another row since.
             _ if is_commit && request != RequestId::NONE => {
                 shell.respond(link, &Message::Failed { request, reason: Reason::NotReplica });
             }
@@ -136,6 +138,7 @@ enum Comparison {
     Match,
     /// The record already contains the row: the request is a duplicate.
     AlreadyStored,
+    /// The row cannot be accepted, for example because the record has a different digest.
     Conflict,
     /// A transaction on the key is in doubt on this node.
     InDoubt,
@@ -148,14 +151,15 @@ enum Comparison {
 pub(super) struct CasCondition {
     /// The version of the proposed row.
     version: Version,
-    /// When the RMW was requested.
+    /// When the RMW was requested. After a failover, replicas reject the old primary's RMWs that were
+    /// requested up to a certain time.
     requested_at: Hlc,
     /// The expected digest: that of the record from which the primary computed the row.
     expected_digest: u64,
     quorum_mode: QuorumMode,
-    /// Whether the row is newer than every [in-doubt](Shell::mark_in_doubt) RMW of the key, that is, every
-    /// RMW that this node has abandoned without knowing its outcome. If not, the CAS fails and the primary
-    /// retries with a later version.
+    /// Whether the row is newer than every RMW of the key that this node has abandoned without knowing its
+    /// outcome (an [in-doubt](Shell::mark_in_doubt) RMW). If the row is not newer, the CAS fails and the
+    /// primary retries with a later version.
     is_newer_than_in_doubt: bool,
 }
 
@@ -222,7 +226,7 @@ enum Phase {
     Storing,
 }
 
-/// An owned row body, which outlives the receive buffer.
+/// A row body that owns its data, so that it can be kept after the buffer of the received message is reused.
 #[derive(Debug)]
 enum OwnedBody {
     String(Bytes, Option<StringEncoding>),
@@ -231,6 +235,8 @@ enum OwnedBody {
     Fixed(Body<'static>),
 }
 
+/// A CAS request that this replica cannot complete at once, because it must wait for the key's lock, a disk
+/// read or the primary's decision.
 #[derive(Debug)]
 pub(crate) struct CasReplicaOp {
     primary: NodeId,

@@ -31,46 +31,50 @@ pub struct CoordinatorConfig {
     pub node: NodeId,
     /// The index of the worker that owns this coordinator.
     pub worker: u16,
-    /// Identifies this process. It must differ after every start, so that a write [receipt](crate::receipt)
-    /// from an earlier process is not mistaken for one from this process. Defaults to the actor ID, which
-    /// suffices if every start gets a new actor ID.
+    /// Identifies this process. It must differ after every start, so that a [receipt](crate::receipt) (the
+    /// handle by which `WAIT` looks up a write's acknowledgments) from an earlier process is not mistaken for
+    /// one from this process. Defaults to the actor ID, which suffices if every start gets a new actor ID.
     pub process: u64,
     /// The actor ID under which this node writes its counter and sibling cells. It must change whenever the
     /// node restarts and may have lost rows (after an unclean stop without `appendfsync always`, or after the
-    /// loss of a disk). Otherwise a newer row of the actor, computed from less data, replaces an older one
-    /// and loses increments or siblings. Must not be 0, which is reserved
+    /// loss of a disk). Otherwise the node would compute the next row of its cell from incomplete data. That
+    /// row would replace the lost one on the other replicas, and increments or siblings would disappear. The
+    /// ID must not be 0, which is reserved for writes without a causal context
     /// ([`gyre_storage::siblings::PLAIN`]).
     pub actor: Actor,
     /// The *writer ID*, shared by all workers of the node. It identifies this node as the author of the list
     /// elements that it pushes, and of the increments that it commits by compare-and-set or in a transaction.
     ///
-    /// It changes after every start, and after every read-modify-write (RMW) whose row may be stored on other
-    /// replicas but not locally. A [trim watermark](gyre_storage::Elements::list_watermark_after_pop) removes
-    /// all elements with one writer ID up to a position, so under the old ID it could remove an element that
-    /// this node's store does not have.
+    /// The ID changes after every start, and after every read-modify-write (RMW) whose row may be stored on
+    /// other replicas but not locally. The reason is that a [trim
+    /// watermark](gyre_storage::Elements::list_watermark_after_pop) removes all elements with a given writer
+    /// ID up to a position. If this node kept its ID, a later pop could therefore also remove an element that
+    /// only other replicas have, and that no client has popped.
     pub writer_id: Arc<AtomicU64>,
     /// The number of times that the set of live peers has changed. Shared by all workers of the node.
     pub liveness_changes: Arc<AtomicU64>,
     /// The node's unfinished transactions, shared by all its workers.
     pub transactions: Arc<TransactionTable>,
-    /// The timeout of a read, a write, an RMW, and the first phase of `FLUSHDB`, which reads the members'
-    /// clocks.
+    /// The timeout of a read, a write, a read-modify-write, and the first phase of `FLUSHDB`, which reads the
+    /// members' clocks.
     pub timeout: Duration,
     /// How long a link may make no progress while traffic is expected on it. After three eighths of this
-    /// time, new operations skip the peer if another peer is responsive.
+    /// time, new operations skip the link's peer, provided that another peer is responsive. After the full
+    /// time, operations in flight stop waiting for the peer too.
     pub stall_timeout: Duration,
     /// The timeout for each page of a scan, and for each node to store the flush version of a `FLUSHDB`.
     pub scan_timeout: Duration,
     /// The maximum number of unfinished operations; further ones are rejected. At most 8,388,608.
     pub operations_max: usize,
-    /// The maximum number of writes in background completion. Such a write has been answered, but still
-    /// collects acknowledgments, to count them for `WAIT` and to store hints for unresponsive replicas. A
-    /// write above this limit does not wait: it immediately stores a hint for every replica that has not
-    /// replied.
+    /// The maximum number of writes that may continue in the background after their clients have been
+    /// answered. Such a write collects the remaining acknowledgments, to count them for `WAIT` and to store
+    /// hints for unresponsive replicas. Once the limit is reached, further writes do not wait for those
+    /// acknowledgments, but immediately store a hint for every replica that has not replied.
     pub background_writes_max: usize,
-    /// The size in bytes above which a record counts as large. For example, if the digests of a large record
-    /// differ, a read compares them a few more times before it fetches the record from other replicas. A
-    /// string value that was omitted from a read ([`ReadMode::Versions`]) does not count toward the size.
+    /// The size in bytes above which a record counts as large. For example, if the replicas return different
+    /// digests for a large record, a read compares them a few more times before it fetches the record from
+    /// other replicas. A string value that was omitted from a read ([`ReadMode::Versions`]) does not count
+    /// toward the size.
     pub large_bytes: usize,
 }
 
@@ -103,9 +107,10 @@ pub(crate) struct Environment {
     pub(crate) ring: Arc<Ring>,
     /// The epoch in which `ring` took effect for routing requests.
     pub(crate) epoch: u64,
-    /// A peer's request is rejected if it was routed by the ring of an epoch before this one.
+    /// A peer's request is rejected if the peer chose its replicas from the ring of an epoch before
+    /// `fence_epoch`.
     pub(crate) fence_epoch: u64,
-    /// The previous ring. Peers may route requests by it until `fence_epoch` reaches `epoch`.
+    /// The previous ring. Peers may still use it to route requests until `fence_epoch` reaches `epoch`.
     pub(crate) former_ring: Option<Arc<Ring>>,
     /// The state of the local store. If the store has failed, this node counts toward no quorum, and
     /// fallbacks replace it.
@@ -118,7 +123,7 @@ pub(crate) struct Environment {
     /// For each key hash, the RMW that most recently began to wait for the key's lock. Later RMWs of the key
     /// may join it in a group commit.
     pub(crate) open_groups: HashTable<(u64, OpId)>,
-    /// The undelivered outcomes of RMWs whose group commit has finished.
+    /// The outcomes of RMWs whose group commit has finished, until they are reported to the requesters.
     pub(crate) group_outcomes: Vec<(OpId, Outcome)>,
 }
 
@@ -160,9 +165,9 @@ impl Environment {
         replicas.unavailable(quorum)
     }
 
-    /// The [writer ID](CoordinatorConfig::writer_id) to use for the keys in `slot`. It includes this node's
-    /// position among the slot's replicas, followed by its fallbacks, so two nodes that both act as primary
-    /// use different IDs.
+    /// The [writer ID](CoordinatorConfig::writer_id) to use for the keys in `slot`. The ID includes this
+    /// node's position in a list that consists of the slot's replicas and then the slot's fallbacks, so two
+    /// nodes that both act as primary use different IDs.
     pub(crate) fn writer_id(&self, slot: Slot) -> u64 {
         let (local, replicas) = (self.config.node, self.ring.replicas(slot));
         let fallback_rank =
@@ -175,9 +180,10 @@ impl Environment {
     /// A salt for the writer ID: zero while a majority of the replicas of `slot` is alive, and otherwise a
     /// number that differs in every outage.
     ///
-    /// Without that majority, a record comes from fallbacks or from a minority, and may lack earlier writes
-    /// of this node. Under the same writer ID, an increment would overwrite this node's earlier increments,
-    /// and a trim watermark would remove the list elements that it pushed earlier.
+    /// Without that majority, a record is read from fallbacks or from a minority of the replicas, and may
+    /// lack earlier writes of this node. If this node kept its usual writer ID, an increment would overwrite
+    /// this node's earlier increments, and a trim watermark would remove the list elements that it pushed
+    /// earlier.
     fn outage_salt(&self, slot: Slot) -> u64 {
         if self.peers.are_all_writable || self.replicas_of(slot).has_live_majority() {
             return 0;
@@ -185,11 +191,11 @@ impl Environment {
         (self.config.liveness_changes.load(Ordering::Relaxed) + 1).wrapping_mul(0xbf58_476d_1ce4_e5b9)
     }
 
-    /// Switches to a new writer ID, because an element that this node pushed may be stored on other replicas
-    /// but not locally.
+    /// Switches to a new writer ID. This is necessary when an element that this node pushed may be stored on
+    /// other replicas but not locally.
     pub(crate) fn rotate_writer_id(&self) {
-        // The step is odd, so no ID repeats until all 2^64 have been used. It is also large, so this node is
-        // unlikely to reach an ID that another node uses.
+        // The added constant is an odd number, so no ID repeats until all 2^64 have been used. It is also
+        // large, so this node is unlikely to reach an ID that another node uses.
         self.config.writer_id.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
     }
 
@@ -198,16 +204,17 @@ impl Environment {
         Version { hlc: self.clock.stamp_at(now), node: self.config.node.0 }
     }
 
-    /// The request timestamp of an operation that starts now. It precedes every version that the operation
-    /// assigns. Until the clock has been checked against the peers' clocks, the result is a time far in the
-    /// past.
+    /// The timestamp that records when an operation that starts now was requested. It precedes every version
+    /// that the operation assigns. Until the clock has been checked against the peers' clocks, the result is
+    /// a time far in the past.
     pub(crate) fn request_timestamp(&self, now: Now) -> Hlc {
         if self.clock.is_trusted() { self.stamp(now).hlc } else { self.clock.now() }
     }
 
-    /// A version that is ahead of the clock by about `margin`, the time that its row needs to reach other
-    /// nodes. It is therefore newer than the versions that those nodes assign in the meantime. If that would
-    /// put this node's HLC too far ahead of the wall clock, the result is an ordinary version.
+    /// Advances the clock by about `margin` and returns a new version. `margin` is the time that a row needs
+    /// to reach other nodes, so the version is newer than those that other nodes assign while the row is on
+    /// its way. If advancing the clock would put this node's HLC too far ahead of the wall clock, the result
+    /// is an ordinary version.
     pub(crate) fn stamp_ahead(&self, now: Now, margin: Duration) -> Version {
         let margin_ms = u64::try_from(margin.as_millis()).unwrap_or(u64::MAX).saturating_add(1);
         if self.clock.ahead_ms(now.wall).saturating_add(margin_ms) <= self.clock.drift_ms_max() / 4 {
@@ -250,7 +257,8 @@ impl<'a> Context<'a> {
     }
 
     /// Reads the key from the local store, as part of a read at `level`. Returns `None` if the record is not
-    /// available yet. It then arrives later, as a response that is tagged with `round`.
+    /// available yet. It then arrives later, in a response that carries `round`, a tag by which the operation
+    /// recognizes the request (see [`OpId::request`]).
     pub(crate) fn read_local(
         &mut self,
         round: u8,

@@ -17,7 +17,8 @@ use crate::outcome::{Failure, Outcome};
 use crate::time::Now;
 
 impl Coordinator {
-    /// Counts the live keys of `slots`, querying one replica per slot. Ends in [`Outcome::Counted`].
+    /// Counts the existing keys in `slots`, querying one replica per slot. On success, the outcome is
+    /// [`Outcome::Counted`].
     pub fn count(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, slots: &SlotSet) {
         let count = CountOp { remaining: slots.clone(), ..CountOp::default() };
         let origin = Origin::admin(tag, Consistency::One);
@@ -29,11 +30,11 @@ impl Coordinator {
 pub(crate) struct CountOp {
     /// The slots whose counts have yet to be requested, for the first time or after a failure.
     remaining: SlotSet,
-    /// Outstanding requests: the node, the request's number (see `round`) and the slots. A node may get a
-    /// further request for the slots of a node that failed.
+    /// Outstanding requests: the node, the request's number (see `round`) and the slots. A node can appear
+    /// more than once, because it may also be asked about the slots of another node that has failed.
     outstanding: Vec<(NodeId, u8, SlotSet)>,
-    /// The number of the latest request. Each request gets a new number, which is sent as the `round` of its
-    /// request ID and identifies the reply.
+    /// The number of the latest request. Each request gets a new number, which is part of its request ID, so
+    /// that a reply can be matched to its request.
     round: u8,
     /// The nodes that failed to report counts.
     failed: Vec<NodeId>,
@@ -72,8 +73,9 @@ impl CountOp {
         Action::Finish(Outcome::Counted(std::mem::take(&mut self.counts)))
     }
 
-    /// Assigns each remaining slot to this node if it is a replica, otherwise to the first live replica.
-    /// Returns `None` if a slot has no usable replica.
+    /// Chooses the node that counts each remaining slot: this node if it is one of the slot's replicas, and
+    /// otherwise the first live replica. A node with a full disk is chosen only as a last resort. Returns
+    /// `None` if a slot has no usable replica.
     fn assignments(&self, cx: &Context<'_>) -> Option<BTreeMap<NodeId, SlotSet>> {
         let is_usable = |node: &NodeId| cx.env.is_alive(*node) && !self.failed.contains(node);
         // A node with a full disk receives no new writes, so its counts may be stale.

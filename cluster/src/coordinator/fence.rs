@@ -1,4 +1,5 @@
-//! Epoch fencing: rejects requests that were routed by an outdated ring ([`crate::transition`]).
+//! Epoch fencing: rejects requests that were *routed by* an outdated ring, that is, requests whose
+//! coordinator chose the replicas from that ring ([`crate::transition`]).
 //!
 //! When a new epoch changes the ring, operations in flight keep the replicas that they started with. Once all
 //! those operations have ended, every request of this worker is routed by the new ring. The worker then
@@ -19,7 +20,7 @@ use crate::time::MonoMicros;
 /// The delay before an announcement that could not be sent is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// See the [module](self).
+/// The epochs by whose rings this worker and its peers' workers route requests. See the [module](self).
 #[derive(Debug, Default)]
 pub(crate) struct Routing {
     /// Every operation in flight began in this epoch or a later one.
@@ -34,10 +35,11 @@ pub(crate) struct Routing {
 }
 
 impl Coordinator {
-    /// Resumes at `epoch` after a restart: routes by its ring, and restores the fence against earlier epochs
-    /// that the previous process may have set. Must be called before any link is up.
+    /// Resumes at `epoch` after a restart. The worker routes requests by the ring of that epoch. It also
+    /// rejects requests from earlier epochs, because this node may have set that fence before it restarted.
+    /// Must be called before any link is up.
     pub fn resume_at_epoch(&mut self, epoch: u64) {
-        // No epoch precedes the first, so there is nothing to fence.
+        // Epoch 1 needs no fence, because there is no earlier ring.
         (self.env.epoch, self.env.fence_epoch) = (epoch, if epoch > 1 { epoch } else { 0 });
         self.routing = Routing { routed_epoch: epoch, ..Routing::default() };
     }
@@ -57,8 +59,8 @@ impl Coordinator {
     /// Rejects all further requests that were routed by the ring of an epoch before `epoch`. Returns `true`
     /// once the fence is set and the ring transition may proceed.
     ///
-    /// Returns `false` and sets no fence while a peer or a local operation may still send such requests. With
-    /// `is_forced`, only local operations are considered.
+    /// Returns `false` and sets no fence while a peer or a local operation may still send such requests. If
+    /// `is_forced` is set, the fence waits only for local operations and not for peers.
     ///
     /// If this node still holds a transaction's intent from before `epoch`, the fence is set but the result
     /// is `false`. The transition must wait for that transaction, because new replicas copy only rows and

@@ -3,14 +3,15 @@
 //!
 //! 1. The coordinator reads the clock of every live member and advances its own past them, so that the flush
 //!    version is later than every write acknowledged before the command.
-//! 2. It sends the flush version to every live member. If the consistency level requires R of a slot's N
-//!    replicas, the flush succeeds once at most N - R members lack the flush version, because the level is
-//!    then met for every slot. The coordinator also waits for its own store, because this node serves the
-//!    client's next command.
+//! 2. It sends the flush version to every live member. Suppose that the consistency level requires R of a
+//!    slot's N replicas. The flush succeeds once no more than N - R members lack the flush version, because
+//!    every slot then has at least R replicas that have stored it. The coordinator also waits for its own
+//!    store, because this node serves the client's next command, which must not see the deleted keys.
 //!
-//! The second phase starts only if at most N - R clocks could not be read. Every write that was acknowledged
-//! at the flush's level then has a replica whose clock was read. Members that are down learn the flush
-//! version later, when nodes exchange the topology.
+//! Step 2 is skipped, and the flush fails, if the clocks of more than N - R members could not be read. This
+//! guarantees that every write that was acknowledged at the flush's consistency level is stored on at least
+//! one replica whose clock was read. Members that are down learn the flush version later, when nodes exchange
+//! the topology.
 
 use gyre_storage::Version;
 
@@ -27,8 +28,8 @@ use crate::time::Now;
 use crate::topology::DatabaseRange;
 
 impl Coordinator {
-    /// Deletes every key of `databases` by storing a flush version. Fallbacks do not count toward `level`.
-    /// Ends in [`Outcome::Written`].
+    /// Deletes every key of `databases` by storing a flush version. Fallbacks do not count toward `level`. On
+    /// success, the outcome is [`Outcome::Written`].
     pub fn flush(
         &mut self,
         shell: &mut dyn Shell,
@@ -87,7 +88,7 @@ impl FlushOp {
         (self.round == FLUSHING).then(|| self.replicas.saturating_sub(missing))
     }
 
-    /// Advances as far as the replies allow.
+    /// Advances the flush as far as the replies received so far allow.
     fn advance(&mut self, cx: &mut Context<'_>) -> Action {
         if self.round == READING_CLOCKS {
             if self.count(MemberProgress::Pending) > 0 {
@@ -140,7 +141,7 @@ impl FlushOp {
 }
 
 impl Operation for FlushOp {
-    /// Reads the clocks, unless too few members are alive.
+    /// Requests the time from every member's clock, unless too few members are alive.
     fn start(&mut self, cx: &mut Context<'_>) -> Action {
         if !cx.env.clock.is_trusted() {
             return Action::fail(Failure::ClockUnverified);
@@ -182,9 +183,9 @@ impl Operation for FlushOp {
         if self.count(MemberProgress::Pending) == 0 { Action::Remove } else { Action::Wait }
     }
 
-    /// Handles the timeout of a phase. If enough clocks were read, the flush proceeds without the others. The
-    /// nodes that did not reply are unresponsive, and the writes that they have coordinated meanwhile count
-    /// as concurrent with the flush.
+    /// Handles the timeout of a phase. If the clocks of enough members were read, the flush proceeds without
+    /// waiting for the remaining members. Those members are unresponsive, and any writes that they have
+    /// coordinated meanwhile count as concurrent with the flush, so such writes may or may not be deleted.
     fn on_deadline(&mut self, cx: &mut Context<'_>) -> Action {
         if self.is_finished {
             return Action::Remove;

@@ -3,8 +3,9 @@
 //! If the primary rejects the request or becomes unresponsive ([`super::peers`]), another replica may act as
 //! primary ([`super::primary`]). An increment that may have been applied is never sent to another node: its
 //! client learns that the outcome is unknown. A forwarded RMW carries a deadline, so that it is not applied
-//! much later, when a paused primary resumes or a network partition heals. An RMW in flight is not sent to
-//! another replica if the link to its primary breaks, because the command may have crashed the primary.
+//! much later, when a paused primary resumes or a network partition heals. If the link to the primary breaks,
+//! the RMWs in flight are not sent to another replica, because one of them may have crashed the primary and
+//! would crash that replica too.
 
 use gyre_storage::{Hlc, UnixMillis};
 
@@ -47,7 +48,7 @@ pub(crate) struct Forwarder {
     pub(crate) node: NodeId,
     /// The [time](deadline) after which the RMW must no longer be applied.
     pub(crate) deadline: UnixMillis,
-    /// When the RMW was requested, by the forwarder's clock.
+    /// When the RMW was requested, according to the forwarder's clock.
     pub(crate) requested_at: Hlc,
     /// Whether the forwarder repeats the RMW on another replica if this node becomes unresponsive.
     pub(crate) may_fail_over: bool,
@@ -60,7 +61,7 @@ pub(crate) struct ForwardOp {
     needed: usize,
     /// When the RMW was requested.
     requested_at: Hlc,
-    /// The request, retained if it may be retried on another node.
+    /// A copy of the RMW and its consistency levels, kept only if the RMW may be retried on another node.
     pub(crate) retained: Option<(RmwBuf, Levels)>,
     /// Whether the primary was informed that the RMW may fail over.
     pub(crate) may_fail_over: bool,
@@ -72,8 +73,9 @@ pub(crate) struct ForwardOp {
 }
 
 impl ForwardOp {
-    /// Tracks `rmw`, which was sent to `primary` after `previous_attempt`. Its row must reach `needed`
-    /// replicas.
+    /// Creates the operation that waits for the result of `rmw`, which is being forwarded to `primary`.
+    /// `previous_attempt` tells what happened if the RMW was sent to another node first. `needed` is the
+    /// number of replicas that must store the RMW's row.
     pub(crate) fn new(
         primary: NodeId,
         needed: usize,
@@ -85,8 +87,9 @@ impl ForwardOp {
             previous_attempt == PreviousAttempt::None && rmw.payload_len() <= RETAINED_BYTES_MAX;
         let retained = is_retained.then(|| (RmwBuf::of(rmw), levels));
         let may_have_been_applied = matches!(previous_attempt, PreviousAttempt::Unresponsive(_));
-        // The next primary must be able to determine whether the RMW was applied, which requires a
-        // compare-and-set.
+        // After a failover, the new primary must be able to determine whether the RMW was applied. That
+        // requires a compare-and-set, which is used only at QUORUM or above and while a majority of the
+        // replicas is alive.
         let may_fail_over = retained.as_ref().is_some_and(|(rmw, _)| rmw.may_fail_over())
             && levels.read.min(levels.write) >= Consistency::Quorum
             && replicas.has_live_majority();
@@ -146,8 +149,8 @@ impl Operation for ForwardOp {
 }
 
 impl Coordinator {
-    /// Prevents the RMWs that were forwarded to `peer` from being sent again, after its link has broken. If
-    /// one of them has crashed the peer, it would crash the next replica too.
+    /// Called when the link to `peer` has broken. Prevents the RMWs that were forwarded to `peer` from being
+    /// sent to another replica. If one of them has crashed the peer, it would crash the next replica too.
     pub(super) fn forbid_failover(&mut self, peer: NodeId) {
         for op in self.operations.ids() {
             if let Some(in_flight) = self.operations.get_mut(op)
@@ -159,8 +162,9 @@ impl Coordinator {
         }
     }
 
-    /// Handles the graceful closing of the link by `peer`. The peer guarantees that it has not started any
-    /// request that it has not answered, so the RMWs that were forwarded to it count as rejected.
+    /// Called when `peer` closes the link gracefully. The peer guarantees that it has answered every request
+    /// that it began to execute. Any forwarded RMWs that are still unanswered have therefore had no effect,
+    /// and count as rejected.
     pub fn peer_closing(&mut self, shell: &mut dyn Shell, now: Now, peer: NodeId) {
         for op in self.operations.ids() {
             let is_forwarded_to_peer = self.operations.get(op).is_some_and(
@@ -204,7 +208,8 @@ pub(crate) fn reply_message(
     Message::Failed { request, reason }
 }
 
-/// Converts the primary's `reason` to the client's error. The row had to reach `needed` replicas.
+/// Converts the primary's `reason` to the client's error. `needed` is the number of replicas that had to
+/// store the row.
 fn failure(reason: Reason, needed: usize) -> Failure {
     match reason {
         Reason::Storage => Failure::Timeout { needed, acked: 0 },

@@ -1,15 +1,16 @@
-//! Reads during hinted handoff: a replica that has returned may lack rows that hint holders still store for
-//! it.
+//! Reads during hinted handoff: a replica that is back after being down may lack rows that hint holders still
+//! store for it.
 //!
 //! While a replica was down, fallbacks replaced it, and a write may have been acknowledged by fallbacks
-//! alone. A replica that has not received all its hints is therefore *stale*: its reply to a read counts only
-//! together with the replies of its *hint holders*, which here means the nodes that store hints for it and
-//! are not themselves replicas of the key. Usually enough other replicas are available, and the read contacts
-//! neither the stale replica nor its hint holders.
+//! alone. A replica that has not received all its hints is therefore *stale*: its reply to a read counts
+//! toward the quorum only if its *hint holders* have replied too. In this module, those are the nodes that
+//! store hints for it and are not themselves replicas of the key. Usually enough other replicas are
+//! available, and the read contacts neither the stale replica nor its hint holders.
 //!
-//! Gossip reports which nodes hold hints for which targets ([`HintTargetSet`]), but with a delay. For a short
-//! time after a node returns, every node is therefore assumed to hold hints for it. This node itself counts
-//! as having returned when it reaches a peer after having had no live peers.
+//! The *target* of a hint is the replica that has missed the write. Gossip reports which nodes hold hints for
+//! which targets ([`HintTargetSet`]), but with a delay. For a short time after a node returns, every other
+//! node is therefore assumed to hold hints for it. If this node had no live peers and then reaches one, it
+//! was probably cut off itself, so it too is treated as a node that has returned.
 
 use std::time::Duration;
 
@@ -28,8 +29,8 @@ use crate::time::MonoMicros;
 /// its first gossip rounds.
 const GOSSIP_DELAY_MAX: Duration = Duration::from_secs(3);
 /// How many of the nodes that follow a key's replicas on the ring are considered as possible hint holders.
-/// Writes choose the first live ones as fallbacks, so nodes further along are unlikely to hold hints for the
-/// key.
+/// Writes choose the first live nodes after the replicas as fallbacks, so nodes further along are unlikely to
+/// hold hints for the key.
 const FALLBACKS_MAX: usize = 8;
 
 /// A worker's view of the hint holders. Almost always empty.
@@ -49,7 +50,8 @@ impl HintHolders {
         self.returned.push((node, None));
     }
 
-    /// Expires old entries of `returned`. Cheap unless a node has returned recently.
+    /// Removes the entries of `returned` that are older than `GOSSIP_DELAY_MAX`. Cheap unless a node has
+    /// returned recently.
     pub(crate) fn expire(&mut self, now: MonoMicros) {
         self.returned.retain_mut(|(_, since)| now.since(*since.get_or_insert(now)) < GOSSIP_DELAY_MAX);
     }

@@ -1,10 +1,10 @@
-//! Hot key detection for one worker: a Space-Saving sketch (Metwally, Agrawal, El Abbadi 2005) per time
-//! window.
+//! Hot key detection for one worker. It uses the Space-Saving algorithm (Metwally, Agrawal, El Abbadi 2005),
+//! and starts afresh in each time window.
 //!
-//! One request in [`SAMPLE_RATIO`] is counted. A key that is not among the [`KEYS_MAX`] tracked keys replaces
-//! the least frequent one and inherits its weight, so a sufficiently frequent key cannot be missed. A key's
-//! *weight* is its own count plus what it inherited. Unlike in the paper, the reported count excludes the
-//! inherited weight, so it includes only requests for that key.
+//! One request in [`SAMPLE_RATIO`] is counted. At most [`KEYS_MAX`] keys are tracked, each with a *weight*
+//! that grows by one for every counted request. When the table is full, a new key replaces the key with the
+//! lowest weight and inherits that weight, so a sufficiently frequent key cannot be missed. Unlike in the
+//! paper, the reported count excludes the inherited weight, so it includes only requests for that key.
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ struct TrackedKey {
 }
 
 impl HotKeys {
-    /// Samples a client's read or write of `key`.
+    /// Counts a client's read or write of `key`, with a probability of one in `SAMPLE_RATIO`.
     #[inline]
     pub(crate) fn sample(&mut self, now: MonoMicros, key: KeyRef<'_>, is_write: bool) {
         // Knuth's linear congruential generator. Only the upper bits are sufficiently random.
@@ -102,8 +102,8 @@ impl HotKeys {
         }
     }
 
-    /// The keys of the previous window, or of the current one if the previous one is empty, in no particular
-    /// order.
+    /// The tracked keys and their request rates, in no particular order. They are taken from the previous
+    /// window, or from the current window if the previous one has no keys.
     fn snapshot(&mut self, now: MonoMicros) -> Vec<HotKey> {
         self.rotate_window(now);
         let (tracked, elapsed) = if self.previous.is_empty() {
@@ -135,7 +135,8 @@ impl Coordinator {
 mod tests {
     use super::*;
 
-    /// Every tenth request reads one hot key and every twentieth writes another. All other keys occur once.
+    /// Simulates `requests` requests. Every tenth reads one hot key, and every twentieth writes a second hot
+    /// key. Each of the remaining requests reads a key that is used only once.
     fn send_requests(hot: &mut HotKeys, from: MonoMicros, requests: u64) {
         for number in 0..requests {
             let name = match number % 20 {

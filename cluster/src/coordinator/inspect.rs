@@ -14,7 +14,7 @@ use crate::outcome::{Failure, Outcome, ReplicaState};
 use crate::time::Now;
 
 impl Coordinator {
-    /// Reads the record of `key` from every replica. Ends in [`Outcome::Replicas`].
+    /// Reads the record of `key` from every replica. On success, the outcome is [`Outcome::Replicas`].
     pub fn inspect_replicas(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, key: KeyRef<'_>) {
         let inspect = AnyOperation::Inspect(Box::default());
         self.begin(shell, now, Origin::admin(tag, Consistency::One), key, inspect);
@@ -28,7 +28,7 @@ pub(crate) struct InspectOp {
 }
 
 impl InspectOp {
-    /// Ends once every replica has replied or failed.
+    /// Finishes the operation once every replica has replied or failed.
     fn advance(&mut self) -> Action {
         if self.states.iter().any(|(_, state)| state.is_none()) {
             return Action::Wait;
@@ -70,7 +70,7 @@ impl Operation for InspectOp {
         self.advance()
     }
 
-    /// Ends with the replies received so far.
+    /// Finishes the operation with the replies received so far.
     fn on_deadline(&mut self, _: &mut Context<'_>) -> Action {
         for (_, state) in &mut self.states {
             state.get_or_insert(ReplicaState::Unresponsive);

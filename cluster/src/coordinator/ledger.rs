@@ -1,15 +1,15 @@
-//! The ledger: the acknowledgment counts of writes that were answered before all of their replicas had
-//! replied. `WAIT` relies on these counts.
+//! The ledger: it records how many replicas have acknowledged each write whose client got its reply before
+//! all replicas had responded. `WAIT` relies on these counts.
 //!
 //! Each such write gets a numbered entry, and the [`Receipt`] that is reported with the write's outcome
 //! contains that number. An entry is *open* while its operation still collects acknowledgments in the
-//! background, and then refers to that operation. Afterwards the entry is *closed*, and only its final count
-//! remains.
+//! background, and during that time the entry refers to the operation. Once the operation ends, the entry is
+//! *closed*, and only its final count remains.
 //!
-//! The ledger has two parts. The *window* holds the oldest open entry and all later entries individually.
-//! Older entries are run-length encoded: consecutive entries with the same count form one *run*, so the whole
-//! history of a healthy cluster is a single run. Both parts are limited in size. When a limit is reached, the
-//! ledger may report too few acknowledgments for old writes, but never too many.
+//! The ledger has two parts. The *window* stores one item for each entry, from the oldest open entry to the
+//! newest entry. Older entries are run-length encoded: consecutive entries with the same count form one
+//! *run*, so the whole history of a healthy cluster is a single run. Both parts are limited in size. When a
+//! limit is reached, the ledger may report too few acknowledgments for old writes, but never too many.
 
 use std::collections::VecDeque;
 
@@ -19,15 +19,16 @@ use super::shell::OpId;
 use crate::outcome::{Failure, Outcome};
 use crate::receipt::{LedgerId, LedgerRange, Receipt};
 
-/// The maximum number of entries in the window, 16 bytes each. Beyond that, the oldest entry is closed with
-/// the count that it had when it was opened.
+/// The maximum number of entries in the window. Each takes 16 bytes. When the window is full, the oldest
+/// entry is closed with the count that it had when it was opened.
 const WINDOW_ENTRIES_MAX: usize = 1 << 18;
-/// The maximum number of runs, 16 bytes each. Beyond that, the two oldest merge and keep the lower count.
+/// The maximum number of runs. Each takes 16 bytes. When the limit is reached, the two oldest runs are merged
+/// into one, which keeps the lower of their counts.
 const RUNS_MAX: usize = 1 << 14;
 
 #[derive(Clone, Copy, Debug)]
 struct Entry {
-    /// The operation, until it stops counting acknowledgments.
+    /// The operation that is collecting the acknowledgments; `None` once the entry is closed.
     op: Option<OpId>,
     acked: u8,
 }
@@ -90,8 +91,9 @@ impl Ledger {
         self.window_start + self.window.len() as u64
     }
 
-    /// The lowest count among the entries `first..=last`, and whether any of them is open. `current_count`
-    /// returns the count of an open entry. `None` if the ledger has no such entries.
+    /// The lowest count among the entries `first..=last`, and whether any of them is open. The callback
+    /// `current_count` supplies the count of an open entry. The result is `None` if the range is empty or
+    /// extends past the newest entry.
     fn lowest_count(&self, first: u64, last: u64, current_count: impl Fn(OpId) -> u8) -> Option<(u8, bool)> {
         if first > last || last >= self.end() {
             return None;
@@ -110,9 +112,9 @@ impl Ledger {
 }
 
 impl Coordinator {
-    /// Returns `receipt` updated to the current number of acknowledgments, which is never lower than the
-    /// number that it had. A receipt from another ledger, such as one from before a restart, keeps its count,
-    /// and that count becomes final.
+    /// Returns a copy of `receipt` with the current number of acknowledgments. That number never decreases. A
+    /// receipt from another ledger, such as one from before a restart, keeps its count, and that count
+    /// becomes final.
     #[must_use]
     pub fn refresh_receipt(&self, receipt: Receipt) -> Receipt {
         let current_count = |op| {
@@ -134,8 +136,8 @@ impl Coordinator {
         LedgerId { node: config.node, process: config.process, worker: config.worker }
     }
 
-    /// The receipt for the rows that `op` has written, if any. If `keeps_counting` is set, the operation gets
-    /// a ledger entry for its further acknowledgments.
+    /// The receipt for the rows that `op` has written, if any. If `keeps_counting` is set, a ledger entry is
+    /// opened to count the acknowledgments that arrive later.
     pub(super) fn issue_receipt(&mut self, op: OpId, keeps_counting: bool) -> Option<Receipt> {
         let ledger = self.ledger_id();
         let in_flight = self.operations.get_mut(op)?;
@@ -149,7 +151,8 @@ impl Coordinator {
         Some(Receipt { acked, pending })
     }
 
-    /// Records the final count of `operation`, which has the entry `number` and is being removed.
+    /// Closes ledger entry `number` with the final acknowledgment count of `operation`, which is being
+    /// removed.
     pub(super) fn close_ledger_entry(&mut self, number: u64, operation: &AnyOperation) {
         self.ledger.close(number, ack_count(operation).expect("an operation with an entry has written"));
     }
@@ -184,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn every_range_has_the_lowest_count_of_its_entries() {
+    fn querying_a_range_returns_the_lowest_count_among_its_entries() {
         let (mut ledger, counts) = (Ledger::default(), [3, 3, 1, 3, 2, 2, 3, 2, 3, 1, 3]);
         let open = 7;
         for (number, acked) in counts.into_iter().enumerate() {
@@ -217,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn exceeding_a_bound_lowers_only_the_oldest_counts() {
+    fn exceeding_a_size_limit_lowers_only_the_oldest_counts() {
         let mut ledger = Ledger::default();
         let stuck = ledger.open(OpId::default(), 1);
         for _ in 0..WINDOW_ENTRIES_MAX {

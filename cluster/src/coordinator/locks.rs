@@ -28,13 +28,14 @@ impl LockRequest {
     }
 }
 
-/// The holders and waiters behind which a lock request may queue without risking deadlock.
+/// Determines when a request may wait for a lock that is taken. The restrictions prevent deadlock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WaitPolicy {
     /// The request may wait behind any other, because the operation holds no other lock.
     Any,
     /// The request may wait only behind requests of equal or lower priority. This is for an operation that
-    /// holds locks on other keys, or whose primary holds this key's lock on other nodes.
+    /// holds locks on other keys, or for a compare-and-set on a replica, whose primary holds locks for the
+    /// same key on other nodes.
     LowerPriority,
     /// Like `LowerPriority`, but the request may also wait if the holder and all waiters come from the same
     /// node as the request itself. That node has already finished those earlier operations, so they are about
@@ -55,7 +56,7 @@ pub enum LockResult {
     Rejected,
 }
 
-/// A locked key and its FIFO queue of waiters.
+/// A locked key and its FIFO queue of waiters. `W` is the type by which the shell identifies a waiter.
 #[derive(Debug)]
 pub struct LockedKey<W> {
     /// The rank of the lock holder.
@@ -70,7 +71,7 @@ impl<W> LockedKey<W> {
         LockedKey { holder_rank: request.rank, waiters: VecDeque::new() }
     }
 
-    /// Queues `waiter` if its `request` permits waiting.
+    /// Queues `waiter` if the wait policy of `request` permits it to wait, and otherwise rejects the request.
     pub fn queue(&mut self, request: LockRequest, waiter: W) -> LockResult {
         let LockRequest { rank, wait_policy } = request;
         let mut others = std::iter::once(self.holder_rank).chain(self.waiters.iter().map(|(rank, _)| *rank));
@@ -103,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_holder_of_other_locks_waits_only_behind_lower_priorities() {
+    fn an_operation_that_holds_other_locks_does_not_wait_behind_higher_priority_requests() {
         let request =
             |rank, node, wait_policy| LockRequest { rank: Version { hlc: Hlc(rank), node }, wait_policy };
         let mut key = LockedKey::new(request(5, 1, WaitPolicy::Any));
@@ -123,13 +124,13 @@ mod tests {
         assert_eq!(
             key.queue(request(8, 1, WaitPolicy::LowerPriorityOrSameNode), 'd'),
             LockResult::Rejected,
-            "a request of another primary is queued"
+            "a request from another node is already in the queue"
         );
         assert_eq!(key.queue(request(4, 2, WaitPolicy::LowerPriority), 'd'), LockResult::Queued);
         assert_eq!(
             key.queue(request(5, 1, WaitPolicy::LowerPriority), 'e'),
             LockResult::Rejected,
-            "a request of higher priority is queued"
+            "a request of higher priority is already in the queue"
         );
         assert_eq!(
             [key.release(), key.release(), key.release(), key.release()],
@@ -143,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn transactions_outrank_rmws_which_rank_by_the_index_of_their_primary() {
+    fn transactions_have_priority_over_rmws_and_rmws_are_ordered_by_the_index_of_their_primary() {
         let rank = |node, index| LockRequest::for_rmw(NodeId(node), index, WaitPolicy::Any).rank;
         assert!(Version { hlc: Hlc::from_millis(1 << 44), node: 9 } < rank(3, 0));
         assert!(rank(3, 0) < rank(2, 1) && rank(3, PREFERENCE_LIST_LEN_MAX) == rank(3, usize::MAX));

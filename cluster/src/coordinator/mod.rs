@@ -2,8 +2,9 @@
 //! other coordinators.
 //!
 //! Each worker thread has one coordinator, which is a sans-I/O state machine. Its I/O is performed by a
-//! *shell*. Each method takes the shell, the time and one input, passes the resulting effects to the shell,
-//! and returns immediately. The coordinator never blocks, reads a clock or opens a socket.
+//! *shell*. Each method of the coordinator takes the shell, the time and one input, passes the resulting
+//! effects to the shell, and returns immediately. The coordinator never blocks, reads a clock or opens a
+//! socket.
 //!
 //! | file | contents |
 //! |---|---|
@@ -11,12 +12,12 @@
 //! | `primary`, `forward` | primary selection and failover; RMWs forwarded to another node |
 //! | `rmw/cas_primary`, `cas_replica` | the compare-and-set that serializes RMWs: primary side and replica side |
 //! | `transaction` | atomic commit of several keys |
-//! | `serve` | requests from other coordinators, unless a file above handles them |
+//! | `serve` | serving the requests of other coordinators |
 //! | `rmw/group` | group commit of the RMWs that wait for one key |
 //! | `scan`, `count`, `flush`, `inspect`, `replay`, `restore`, `rpc` | less frequent operations |
 //! | `operation` | the lifecycle of operations |
-//! | `peers`, `replicas`, `hint_holders` | peer liveness; replica selection; stale replicas and their hint holders |
-//! | `fence` | fencing of requests routed by an outdated ring |
+//! | `peers`, `replicas`, `hint_holders` | peer liveness; replica selection; reads during hinted handoff |
+//! | `fence` | rejection of requests whose replicas were chosen from an outdated ring |
 //! | `hot_keys` | hot key detection |
 //! | `ledger` | how many replicas have acknowledged a write, for `WAIT` |
 //! | `locks` | per-key lock queues |
@@ -24,21 +25,21 @@
 //!
 //! In each event-loop iteration, a shell does the following:
 //!
-//! 1. Call [`tick`](Coordinator::tick), then deliver the pending inputs: client operations
+//! 1. It calls [`tick`](Coordinator::tick), then delivers the pending inputs: client operations
 //!    ([`read`](Coordinator::read), [`write`](Coordinator::write), …), peer messages
 //!    ([`receive`](Coordinator::receive)), link changes ([`peer_up`](Coordinator::peer_up),
 //!    [`peer_down`](Coordinator::peer_down)), results of the disk thread pool
 //!    ([`on_local_record`](Coordinator::on_local_record), [`on_scanned`](Coordinator::on_scanned),
 //!    [`on_counted`](Coordinator::on_counted)) and granted locks ([`on_locked`](Coordinator::on_locked)).
-//! 2. Commit the batch that [`Shell::apply`] filled, then call [`on_applied`](Coordinator::on_applied) with
-//!    the [`Ticket`] of each row in the batch. A ticket identifies the request that the coordinator made to
-//!    the shell.
-//! 3. Flush peer and client connections, then sleep until the next input or
+//! 2. It commits the batch of rows that were passed to [`Shell::apply`], then calls
+//!    [`on_applied`](Coordinator::on_applied) with the [`Ticket`] of each row in the batch. A ticket
+//!    identifies the request that the coordinator made to the shell.
+//! 3. It flushes peer and client connections, then sleeps until the next input or
 //!    [`next_deadline`](Coordinator::next_deadline).
 //!
-//! Every operation ends in exactly one [`Shell::finish`]. Every message carries a timestamp from the sender's
-//! clock. The shell advances the local clock to that timestamp ([`HybridClock::observe`]) before it passes
-//! the message to the coordinator.
+//! The outcome of every operation that the shell starts is reported by exactly one call of [`Shell::finish`].
+//! Every message carries a timestamp from the sender's clock. The shell advances the local clock to that
+//! timestamp ([`HybridClock::observe`]) before it passes the message to the coordinator.
 
 mod cas_replica;
 mod context;
@@ -149,8 +150,8 @@ impl Coordinator {
             Message::CasPrepared { request, prepared_id } => (request, Content::CasPrepared(prepared_id)),
             Message::Prepared { request } => (request, Content::Prepared),
             Message::Voted { request, reply } => (request, Content::Voted(reply)),
-            // The next three messages finish transactions, which may have begun under any ring, so these
-            // messages are served even if the sender routes by an outdated ring.
+            // `Paxos`, `Cancel` and `Forget` finish a transaction, which may have begun before the ring
+            // changed. They are therefore served even if the sender still uses an outdated ring.
             Message::Paxos { request, transaction, step, members } => {
                 let requester = Requester::Peer { link, request };
                 return self.serve_paxos(shell, now, (transaction, members.as_ref()), step, requester);
@@ -181,7 +182,8 @@ impl Coordinator {
         self.deliver(shell, now, from, request, content);
     }
 
-    /// Reports the commit result of the batch that contained the row or flush version of `ticket`.
+    /// Tells the coordinator whether the row or flush version that it passed to the shell with `ticket` was
+    /// committed.
     pub fn on_applied(
         &mut self,
         shell: &mut dyn Shell,
@@ -192,9 +194,9 @@ impl Coordinator {
         self.on_store_result(shell, now, ticket, stored.map(|()| Content::Applied));
     }
 
-    /// Like [`on_applied`](Coordinator::on_applied), for a string or tombstone that was committed but may be
-    /// superseded: an RMW with a later version, finished or in progress, may have read the key without seeing
-    /// this row.
+    /// Like [`on_applied`](Coordinator::on_applied), for a row with a string value or a tombstone that was
+    /// committed but may be superseded: an RMW with a later version, finished or in progress, may have read
+    /// the key without seeing this row.
     pub fn on_applied_superseded(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket) {
         self.on_store_result(shell, now, ticket, Ok(Content::Superseded { by_rmw: true }));
     }
@@ -211,8 +213,9 @@ impl Coordinator {
         self.on_store_result(shell, now, ticket, record.map(Content::Found).ok_or(Reason::Storage));
     }
 
-    /// Reports that the key passed to [`Shell::read`] has a large collection that is not in memory, and that
-    /// the read [does not wait for it to load](gyre_storage::Projection::WholeIfReady).
+    /// Reports that the key passed to [`Shell::read`] holds a large collection that is not in memory. No
+    /// record will be delivered, because the read [does not wait for it to
+    /// load](gyre_storage::Projection::WholeIfReady).
     pub fn on_large_collection(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket) {
         self.on_store_result(shell, now, ticket, Err(Reason::LargeCollection));
     }
@@ -288,9 +291,9 @@ impl Coordinator {
         self.drive(shell, now, op, |operation, cx| operation.on_response(cx, response));
     }
 
-    /// Restarts the timeout of `request` from the time `at`. That is either when the transfer of a large
-    /// request or reply last made progress, or when the peer reported that it was still processing the
-    /// request.
+    /// Restarts the timeout of `request`, counting from `at`. The caller passes either the time at which the
+    /// transfer of a large request or reply last made progress, or the time at which the peer reported that
+    /// it was still processing the request.
     pub fn extend_deadline(&mut self, request: RequestId, at: MonoMicros) {
         let (op, _) = OpId::of_request(request);
         let deadline = at + self.env.config.timeout;
@@ -330,9 +333,9 @@ impl Coordinator {
         }
     }
 
-    /// When [`tick`](Coordinator::tick) is next due, as currently known. An earlier call is harmless, and a
-    /// later one only delays the work that is due. Returns `None` when the coordinator is idle; one call of
-    /// `tick` per [`IDLE_TICK`] then suffices.
+    /// When [`tick`](Coordinator::tick) is next due. Further inputs may change that time. Calling `tick`
+    /// earlier is harmless, and calling it later only delays the work that is due. Returns `None` when the
+    /// coordinator is idle; one call of `tick` per [`IDLE_TICK`] then suffices.
     pub fn next_deadline(&self) -> Option<MonoMicros> {
         let env = &self.env;
         [

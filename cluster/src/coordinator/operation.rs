@@ -44,8 +44,8 @@ pub(crate) trait Operation {
         Action::Wait
     }
 
-    /// Continues after the operation has [changed its projection](Action::SetProjection), the part of the
-    /// key's record that it reads.
+    /// Called after the operation has [changed its projection](Action::SetProjection). The *projection* is
+    /// the part of the key's record that the operation reads.
     fn on_projection_changed(&mut self, _: &mut Context<'_>) -> Action {
         Action::Wait
     }
@@ -59,8 +59,8 @@ pub(crate) trait Operation {
 
     fn on_deadline(&mut self, cx: &mut Context<'_>) -> Action;
 
-    /// Called when the outcome is reported and the operation enters [background
-    /// completion](Action::Background).
+    /// Called when the operation has its outcome, but [continues in the background](Action::Background) to
+    /// collect late replies.
     fn advance_background(&mut self, _: &mut Context<'_>) -> Action {
         Action::Wait
     }
@@ -123,7 +123,8 @@ pub(crate) enum Content {
     /// The replica has prepared the row of a two-phase compare-and-set. The decision to commit or abort must
     /// name this ID.
     CasPrepared(RequestId),
-    /// The decision on a row prepared on this node, and the request ID for the reply.
+    /// The primary's decision to commit or abort a row that this node has prepared. `request` is the ID to
+    /// use in the reply.
     CasDecision {
         request: RequestId,
         is_commit: bool,
@@ -132,6 +133,7 @@ pub(crate) enum Content {
     Prepared,
     /// A replica's reply in the Paxos vote on a transaction's outcome.
     Voted(PaxosReply),
+    /// A replica's record of the key. If the key does not exist there, the record is empty.
     Found(Record),
     /// Like `Found`, for a read of [`ReadMode::Versions`](super::shell::ReadMode).
     Versions(Record),
@@ -142,7 +144,8 @@ pub(crate) enum Content {
     Counted(Vec<KeyCount>),
     /// The reply to an RPC to another node's shell.
     RpcReply(Vec<u8>),
-    /// A peer has replied with the time on its clock, and the local clock has been advanced to that time.
+    /// A peer has replied with the time on its clock, and the local clock has been advanced to at least that
+    /// time.
     Clock,
     /// The operation has acquired the key's lock.
     Locked,
@@ -163,11 +166,12 @@ impl Response {
 /// The requester of an operation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Origin {
-    /// A client of this node. Statistics count the outcome under this class and level.
+    /// A client of this node. `tag` identifies the request to the shell. `class` and `level` select the
+    /// statistics counter for the outcome.
     Client { tag: Tag, class: OperationClass, level: Consistency },
     /// A peer that forwarded an RMW to this node.
     Peer { link: LinkId, request: RequestId },
-    /// Background work.
+    /// Work that this node has started on its own. The outcome is not reported to anyone.
     Background,
 }
 
@@ -179,13 +183,14 @@ impl Origin {
 }
 
 /// Any operation. Large variants are boxed, because every move copies as many bytes as the largest variant
-/// has, and an unboxed `ReadRound` would double that size. Writes are not boxed, to avoid an allocation for
-/// every SET.
+/// has, and an unboxed `ReadRound` would double the size of the enum. Writes are not boxed, to avoid an
+/// allocation for every `SET`.
 #[derive(Debug)]
 pub(crate) enum AnyOperation {
     Read(Box<ReadRound>),
     Write(WriteOp),
     Rmw(Box<RmwOp>),
+    /// An RMW that has joined another RMW in a group commit.
     Joined(JoinedOp),
     Forward(ForwardOp),
     CasReplica(Box<CasReplicaOp>),
@@ -240,13 +245,14 @@ impl AnyOperation {
 #[derive(Debug)]
 pub(crate) struct InFlight {
     /// The operation's sequence number, which distinguishes it from earlier operations that had the same
-    /// index.
+    /// index in the table of operations.
     generation: u32,
     is_in_background: bool,
     /// Whether `deadline` was extended, and no timer has been set for the new deadline yet.
     pub(crate) is_extended: bool,
     pub(crate) origin: Origin,
-    /// Timers that fire before this time are obsolete.
+    /// When the operation times out. A deadline timer that fires earlier was set for a previous deadline, and
+    /// does not end the operation.
     pub(crate) deadline: MonoMicros,
     pub(crate) key: KeyBuf,
     pub(crate) operation: AnyOperation,
@@ -255,6 +261,7 @@ pub(crate) struct InFlight {
     pub(crate) ledger_entry: Option<u64>,
 }
 
+/// The table of operations in flight.
 #[derive(Debug, Default)]
 pub(crate) struct Operations {
     slab: Slab<InFlight>,
@@ -278,7 +285,8 @@ impl Operations {
         self.slab.iter().any(|(_, in_flight)| generation.wrapping_sub(in_flight.generation) < u32::MAX / 2)
     }
 
-    /// The ID that must be passed to the next [`insert`](Operations::insert).
+    /// Allocates the ID of a new operation. That ID must be passed to the next call of
+    /// [`insert`](Operations::insert).
     pub(crate) fn next_id(&mut self) -> OpId {
         self.generation = self.generation.checked_add(1).unwrap_or(1);
         let index = u32::try_from(self.slab.vacant_key()).unwrap_or(u32::MAX);
@@ -427,7 +435,7 @@ impl Coordinator {
     }
 
     /// Reports the outcomes of an operation and of the RMWs that joined it in a group commit. All of them get
-    /// the same write `receipt`.
+    /// the same `receipt`, by which `WAIT` can look up the acknowledgments of their shared row.
     fn report_group_outcomes(
         &mut self,
         shell: &mut dyn Shell,

@@ -3,20 +3,20 @@
 //!
 //! A frozen process, a paused machine, a hung disk and a cut cable all look the same: the link makes no
 //! progress although traffic is expected. The failure detector ([`crate::gossip`]) decides whether such a
-//! peer is dead, but it is slow. Routing needs less certainty, because wrongly skipping a live peer only
-//! means that the peer receives the write later, by hinted handoff.
+//! peer is down, but takes a long time to do so. Routing needs less certainty, because wrongly skipping a
+//! live peer only means that the peer receives the write later, by hinted handoff.
 //!
 //! New operations therefore skip a peer once its link has stalled for three eighths of the [stall
-//! timeout](super::CoordinatorConfig::stall_timeout) while another peer responds. The stalled peer then
-//! counts as unresponsive. If no peer responds, this node may be the one that is partitioned, or all peers
-//! may share one slow disk, so peers are skipped only after the full stall timeout. Operations already in
-//! flight stop waiting for the peer after the full stall timeout. The peer is used again as soon as anything
-//! arrives from it.
+//! timeout](super::CoordinatorConfig::stall_timeout) while another peer is still responding. The stalled peer
+//! then counts as unresponsive. If no peer responds, this node may be the one that is partitioned, or all
+//! peers may share one slow disk, so peers are skipped only after the full stall timeout. Operations already
+//! in flight stop waiting for the peer after the full stall timeout. The peer is used again as soon as
+//! anything arrives from it.
 //!
 //! If this worker was itself paused, for example because its process was suspended, all its links appear to
-//! have stalled. It therefore measures stalls from the time at which it resumed. Records that it read before
-//! the pause may since have been modified by a node that took over as primary
-//! ([`Environment::has_paused_since`]).
+//! have stalled. The worker therefore measures stalls from the time at which it resumed. A pause has a second
+//! consequence: another node may have taken over as primary and modified the records that this worker read
+//! before the pause. Operations must check for that ([`Environment::has_paused_since`]).
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -51,8 +51,8 @@ const VIEW_SETTLE_TIME: Duration = Duration::from_secs(3);
 /// meantime.
 const LONG_PAUSE_MIN: Duration = Duration::from_millis(1_500);
 
-/// Each check may ping every peer, so with more links than this the interval between checks grows in
-/// proportion.
+/// Each check may ping every peer. To limit the rate of pings, the interval between checks grows in
+/// proportion to the number of links once a worker has more than this many.
 const LINKS_PER_INTERVAL: usize = 100;
 /// Like `LINKS_PER_INTERVAL`, for the checks of an idle worker.
 const IDLE_LINKS_PER_INTERVAL: usize = 20;
@@ -146,8 +146,8 @@ impl Environment {
         self.check_after(IDLE_TICK, IDLE_LINKS_PER_INTERVAL)
     }
 
-    /// The time at which `interval` has passed since the last check, or proportionally later if there are
-    /// more than `links` links.
+    /// The time of the next check. That is normally `interval` after the last check. If this worker has more
+    /// links than the limit `links`, the interval is lengthened in proportion.
     fn check_after(&self, interval: Duration, links: usize) -> MonoMicros {
         let factor = u32::try_from(self.peers.linked.len().div_ceil(links)).unwrap_or(u32::MAX);
         self.peers.checked_at + interval.saturating_mul(factor.max(1))
@@ -164,12 +164,12 @@ impl Environment {
         self.peers.were_all_writable && now > self.next_idle_check() + LONG_PAUSE_MIN
     }
 
-    /// The error, if any, for a read-modify-write or a transaction that would use fallbacks in place of
-    /// replicas that may still be alive.
+    /// Returns an error if a read-modify-write or a transaction would rely on fallbacks for its quorum,
+    /// although the replicas that they replace may still be alive.
     ///
-    /// Without a majority of real replicas, such operations are not serializable. With sloppy quorums, that
-    /// risk is accepted during a network partition. But it must not be taken merely because this node has
-    /// just started, or because one replica is down and another is briefly slow.
+    /// Without a majority of the key's own replicas, such operations are not serializable. With sloppy
+    /// quorums, that risk is accepted during a network partition. But it must not be taken merely because
+    /// this node has just started, or because one replica is down and another is briefly slow.
     pub(crate) fn premature_fallback_error(
         &self,
         replicas: &Replicas,
@@ -208,9 +208,9 @@ impl Coordinator {
         self.announce_epoch_to(shell, peer);
     }
 
-    /// Reports the loss of this worker's link to `peer`, or of the link that carried the peer's replies. All
-    /// outstanding replies are lost. When a link is replaced, this call must precede
-    /// [`peer_up`](Coordinator::peer_up).
+    /// Reports that this worker has lost the link on which it sends requests to `peer`, or the link on which
+    /// it receives the replies if that is a different one. No outstanding reply from `peer` will arrive. When
+    /// a link is replaced, this call must precede [`peer_up`](Coordinator::peer_up).
     pub fn peer_down(&mut self, shell: &mut dyn Shell, now: Now, peer: NodeId) {
         if insert_or_remove(&mut self.env.peers.linked, peer, false) {
             self.cancel_announcement(peer);
@@ -221,8 +221,8 @@ impl Coordinator {
         }
     }
 
-    /// Reports that data has arrived from `peer` on this worker's link. An unresponsive peer is used again.
-    /// This is cheap enough to call whenever data arrives.
+    /// Reports that data has arrived from `peer` on this worker's link. If the peer was marked as
+    /// unresponsive, the mark is removed. This method is cheap enough to call whenever data arrives.
     pub fn on_peer_activity(&mut self, peer: NodeId) {
         if insert_or_remove(&mut self.env.peers.unresponsive, peer, false) {
             insert_or_remove(&mut self.env.peers.timed_out, peer, false);
@@ -231,7 +231,7 @@ impl Coordinator {
     }
 
     /// Reports that the failure detector suspects `peer`, which now counts as down even if it has a link.
-    /// Operations in flight continue, and still count its replies.
+    /// Operations in flight continue, and the peer's replies still count toward their quorums.
     pub fn suspect(&mut self, peer: NodeId) {
         insert_or_remove(&mut self.env.peers.suspected, peer, true);
         self.env.update_live();
@@ -251,10 +251,10 @@ impl Coordinator {
         self.env.update_live();
     }
 
-    /// Sets the state of the local store. With a failed or full store, this node still coordinates but counts
-    /// as a replica that is down: fallbacks replace it, hints are stored for it, and the next replica is the
-    /// primary for read-modify-writes. With a full store, this node still takes part in operations that need
-    /// no disk space, if their quorum cannot be met without it.
+    /// Sets the state of the local store. With a failed or full store, this node still coordinates requests,
+    /// but in its role as a replica it counts as down: fallbacks replace it, hints are stored for it, and the
+    /// next replica is the primary for read-modify-writes. With a full store, this node still takes part in
+    /// operations that need no disk space, if their quorum cannot be met without it.
     pub fn set_store_health(&mut self, store: StoreHealth) {
         self.env.store_health = store;
         self.env.update_live();

@@ -3,13 +3,15 @@
 //!
 //! A node that declines to act as primary has applied nothing, so the coordinator tries the next replica. An
 //! unresponsive primary may have applied the RMW. In that case, the RMW *fails over* to the next replica only
-//! if it is of a kind that is committed by [compare-and-set](super::cas_replica) and is not an increment:
+//! if it is committed by [compare-and-set](super::cas_replica) and is not an increment. Failover has two
+//! steps:
 //!
-//! 1. The new primary fences the old one: it notifies all other replicas, which from then on reject the RMWs
-//!    requested up to that time.
-//! 2. It reads the key. If no row is newer than the request, the old primary has not applied the RMW and
-//!    never will, so the new primary applies it. Otherwise the client learns that the outcome is unknown
-//!    ([`Failure::Timeout`]).
+//! 1. The new primary fences the old one: it sends the time at which the RMW was requested to all other
+//!    replicas. From then on, they reject the old primary's proposals for this RMW and for RMWs that were
+//!    requested earlier.
+//! 2. The new primary reads the key. If no row is newer than the request, the old primary has not applied the
+//!    RMW and never will, so the new primary applies it. Otherwise the client learns that the outcome is
+//!    unknown ([`Failure::Timeout`]).
 //!
 //! The forwarded request states whether the RMW may fail over. A primary that would need fallbacks to reach a
 //! quorum declines such a request, because a new primary would neither send the fence to those fallbacks nor
@@ -41,7 +43,7 @@ pub(crate) enum PreviousAttempt {
     Unresponsive(Failover),
 }
 
-/// The first attempt of a read-modify-write whose primary became unresponsive.
+/// Describes the first attempt to run an RMW, during which the primary became unresponsive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Failover {
     pub(crate) former_primary: NodeId,
@@ -51,7 +53,8 @@ pub(crate) struct Failover {
 
 impl Coordinator {
     /// Executes an RMW on the first live replica of `key` or, with sloppy quorums, on a fallback if no
-    /// replica is alive. Ends in [`Outcome::Modified`] or [`Outcome::Rejected`].
+    /// replica is alive. If the RMW runs, the outcome is [`Outcome::Modified`], or [`Outcome::Rejected`] if
+    /// the command itself returns an error.
     pub fn read_modify_write(
         &mut self,
         shell: &mut dyn Shell,
@@ -75,8 +78,9 @@ impl Coordinator {
         self.rmw_at_quorum(shell, now, tag, key, &Rmw::Collection { commands: &[] });
     }
 
-    /// Deletes a key if a majority confirms that it has not been written since it was sampled. Reports the
-    /// same outcomes as [`Coordinator::read_modify_write`], with the reply 1 if the key was deleted.
+    /// Deletes the key of `victim` if a majority of its replicas confirms that the key has not been written
+    /// since it was selected for eviction. Reports the same outcomes as [`Coordinator::read_modify_write`],
+    /// with the reply 1 if the key was deleted.
     pub fn evict(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, victim: &EvictionSample) {
         let (key, version) = (KeyRef::new(victim.db, &victim.key), victim.version);
         self.rmw_at_quorum(shell, now, tag, key, &Rmw::DeleteIfVersion { version });
@@ -179,9 +183,9 @@ impl Environment {
     ///
     /// This node may be missing from the set because the two nodes disagree about which replicas are down,
     /// and the peer chose this node as a fallback. With sloppy quorums, this node then takes the place of the
-    /// last replica that is down, or of the last replica if none is down. It must be in the set because it
-    /// computes its own counter cells from its local store. Hinted handoff later delivers the rows to the
-    /// replica that was replaced.
+    /// last replica that is down, or of the last replica if none is down. This node must be in the set so
+    /// that it stores the new row, because it computes the next row of its own counter cell from its local
+    /// store. Hinted handoff later delivers the rows to the replica that was replaced.
     ///
     /// If this node may not act as primary under the current ring, the previous ring is tried, because the
     /// peer may not have learned of the new one yet.
@@ -205,8 +209,8 @@ impl Environment {
         let local = self.config.node;
         let (mut replicas, _) = self.rmw_replicas(key, rmw, levels);
         if self.is_full(local) {
-            // The peer did not know yet that this node's disk is full. The store reserves space for this
-            // case.
+            // The peer did not know yet that this node's disk is full. The RMW can run anyway, because the
+            // store reserves space for this case.
             replicas = replicas.with_full_owners();
         }
         if replicas.index_of(local).is_none() {

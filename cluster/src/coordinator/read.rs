@@ -1,18 +1,20 @@
 //! Quorum reads with digest requests and blocking read repair, as in Cassandra.
 //!
-//! 1. The coordinator requests the full record from one replica: this node if it is a replica, otherwise any
-//!    live replica. It requests digests from as many other replicas as the consistency level needs.
+//! 1. The coordinator requests the full record from one replica: from itself if it is a replica, and
+//!    otherwise from any live replica. It requests digests from as many other replicas as the consistency
+//!    level needs.
 //! 2. If a quorum has the same digest as that record, the record is the result.
 //! 3. Otherwise the coordinator fetches and merges the differing records. The copies of a large, frequently
 //!    written record almost always differ briefly, so their digests are compared a few more times before they
 //!    are fetched. A counter or collection may need a [second read](recheck) of the replicas that were read
 //!    first.
-//! 4. It sends each replica the rows that it lacks, and replies once a quorum has them.
+//! 4. The coordinator sends each replica the rows that the replica lacks, and replies once a quorum has the
+//!    merged record.
 //!
 //! A read therefore returns a record that a quorum is known to hold, or to have replaced with a newer one.
 //! Any later read whose quorum overlaps with that quorum returns the same record or a newer one, so such
-//! reads are monotonic. If a replica fails or is slow, the coordinator contacts another. It uses a fallback,
-//! which may not have the key, only if too few replicas remain.
+//! reads are monotonic. If a replica fails or is slow, the coordinator contacts another. A fallback may not
+//! have the key, so the coordinator contacts one only if too few replicas remain.
 //!
 //! [`ReadRound`] implements these steps, both for a client's read and for the read within a
 //! read-modify-write.
@@ -38,7 +40,8 @@ use crate::ring::{PREFERENCE_LIST_LEN_MAX, bit};
 use crate::time::{MonoMicros, Now};
 
 impl Coordinator {
-    /// Reads the newest record of `key`, or the part of it that `mode` selects. Ends in [`Outcome::Record`].
+    /// Reads the newest record of `key`, or the part of it that `mode` selects. On success, the outcome is
+    /// [`Outcome::Record`].
     pub fn read(
         &mut self,
         shell: &mut dyn Shell,
@@ -81,7 +84,7 @@ impl Coordinator {
     }
 }
 
-/// A client's read.
+/// A `ReadRound` is an operation in its own right when it serves a client's read.
 impl Operation for ReadRound {
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
         self.receive(cx, response);
@@ -153,23 +156,24 @@ enum ReadPhase {
     Repair { merged: Record },
 }
 
-/// A read of one key at one level.
+/// The state of one read of a key at a given consistency level.
 #[derive(Debug)]
 pub(crate) struct ReadRound {
     replicas: Replicas,
     replies: [ReplicaReply; PREFERENCE_LIST_LEN_MAX],
     phase: ReadPhase,
     level: Level,
-    /// The quorum that must reply. During read repair, tracks the replicas that hold the merged record.
+    /// The quorum that must reply. During read repair, this field also tracks the replicas that hold the
+    /// merged record.
     quorum: Quorum,
-    /// The tag in the IDs of the current requests. It changes when requests are repeated, so that late
-    /// replies to the earlier ones are ignored.
+    /// A number that is included as a tag in the IDs of the current requests. It changes when requests are
+    /// repeated, so that late replies to the earlier ones are ignored.
     pub(crate) round: u8,
     /// The part of the local record to read. Peers always send the full record.
     mode: ReadMode,
     pub(crate) started_at: MonoMicros,
-    /// The bit mask of the replicas that were contacted after the initial requests, because others were slow
-    /// or failed.
+    /// The bit mask of the replicas that were contacted after the initial requests, because other replicas
+    /// were slow or had failed.
     contacted_late: u8,
     digest_retries: DigestRetries,
     /// A bit mask with the one replica that was asked for its record after all other records had arrived, or
@@ -178,7 +182,8 @@ pub(crate) struct ReadRound {
     /// The result of merging the records of the first read, kept while some replicas are [read
     /// again](recheck).
     first_merge: Option<Record>,
-    /// Whether a replica reported that the key is a [large](Reason::LargeCollection) collection.
+    /// Whether a replica declined the read because the key is a [large collection](Reason::LargeCollection)
+    /// that is not in memory or is too large to send.
     is_too_large: bool,
     /// Whether a replica failed the read because a transaction on the key is in doubt.
     is_in_doubt: bool,
@@ -216,8 +221,8 @@ impl ReadRound {
         }
     }
 
-    /// Schedules a hedged read, a request to one more replica in case a reply is late. Does nothing if no
-    /// reply is outstanding or there is no spare replica.
+    /// Schedules a *hedged read*: a request to one more replica, which is sent if a reply is late. Does
+    /// nothing if no reply is outstanding or there is no spare replica.
     fn schedule_hedge(&self, cx: &mut Context<'_>) {
         if self.mask(ReplicaReply::is_pending) != 0 && self.replicas.len() > self.quorum.needed() {
             cx.schedule_hedge();
@@ -343,10 +348,11 @@ impl ReadRound {
         self.set(index, reply);
     }
 
-    /// Advances as far as the replies allow. Returns `Some` when the read has ended.
+    /// Advances the read as far as the replies received so far allow. Returns `Some` when the read has ended.
     pub(crate) fn advance(&mut self, cx: &mut Context<'_>) -> Option<Result<Record, Failure>> {
         if self.is_too_large && self.replicas.owner_index_of(cx.env.config.node).is_none() {
-            // The other replicas would report the same.
+            // This node has no copy of the large collection, and the remaining replicas would decline to send
+            // theirs too.
             return Some(Err(Failure::LargeCollection));
         }
         if matches!(self.phase, ReadPhase::Gather) {
@@ -382,9 +388,9 @@ impl ReadRound {
         self.advance_repair(cx)
     }
 
-    /// Whether a quorum of replies satisfies `is_usable`, contacting further replicas to replace failed ones.
-    /// Returns `None` while outstanding replies can still complete the quorum, and `Some(false)` once they
-    /// cannot.
+    /// Checks whether the replies that satisfy `is_usable` form a quorum, and contacts further replicas to
+    /// replace those that have failed. Returns `Some(true)` if there is such a quorum, `None` while
+    /// outstanding replies can still complete it, and `Some(false)` once they cannot.
     fn poll_quorum(
         &mut self,
         cx: &mut Context<'_>,
@@ -414,7 +420,8 @@ impl ReadRound {
         })
     }
 
-    /// A replica whose digest a quorum has returned, provided that no replica has returned a record.
+    /// If a quorum has returned the same digest but no replica has returned a record yet, returns the index
+    /// of one of the replicas in that quorum.
     fn agreed_digest(&self) -> Option<usize> {
         let digest = |reply: &ReplicaReply| {
             if let ReplicaReply::Digest(digest) = reply { Some(*digest) } else { None }
@@ -444,8 +451,8 @@ impl ReadRound {
             // The digest of a collection omits element tombstones, which the merge needs.
             match first.as_ref().filter(|first| first.digest() == digest && first.elements().is_none()) {
                 Some(first) => self.set(index, ReplicaReply::Record(first.clone())),
-                // This node is not a replica, and was asked only because it may hold hints. Its digest shows
-                // that it lacks the key, so there is nothing to fetch or to repair.
+                // The node at `index` is not a replica, and was asked only because it may hold hints. Its
+                // digest shows that it lacks the key, so there is nothing to fetch or to repair.
                 None if self.replicas.is_extra_hint_holder(index) && digest == Record::ABSENT.digest() => {
                     self.set(index, ReplicaReply::Record(Record::ABSENT));
                 }
@@ -459,9 +466,9 @@ impl ReadRound {
         self.mask(|reply| reply.record().is_some() || reply.is_pending()) != 0
     }
 
-    /// Hedges a slow read by contacting one more replica. If one reply is enough for the level, no fallback
-    /// is contacted: it may not have the key, and its reply alone would decide the result while the replica
-    /// is merely slow.
+    /// Hedges a slow read by contacting one more replica. If the consistency level needs only one reply, no
+    /// fallback is contacted. A fallback may not have the key, so its reply could make the read report the
+    /// key as missing just because a replica was slow.
     pub(crate) fn hedge(&mut self, cx: &mut Context<'_>) {
         self.digest_retries.is_due = true;
         let is_repairing = matches!(self.phase, ReadPhase::Repair { .. });
@@ -470,7 +477,7 @@ impl ReadRound {
         }
     }
 
-    /// The failure of a read that can no longer meet its level, or has timed out.
+    /// The error to report for a read that has timed out or can no longer reach its quorum.
     pub(crate) fn failure(&self) -> Failure {
         if self.is_too_large {
             return Failure::LargeCollection;

@@ -12,15 +12,17 @@ use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
 use crate::time::Now;
 
-/// The tag in the request ID of the local read.
+/// Each request ID contains a tag, called `round` in the code, that identifies a step of the operation. This
+/// is the tag of the local read.
 const READING: u8 = 1;
-/// The tag in the ID of the request that sends the record to the target.
+/// The tag of the request that sends the record to the target.
 const SENDING: u8 = 2;
 
 impl Coordinator {
     /// Sends the newest local record of `key` to `target`, which has missed some of its rows. `since` is the
-    /// timestamp of the oldest row that `target` is known to have missed. Ends in [`Outcome::Replayed`] once
-    /// `target` has stored the record, as durably as any other row.
+    /// timestamp of the oldest row that `target` is known to have missed. The outcome is
+    /// [`Outcome::Replayed`] once `target` has stored the record, with the same durability as for an ordinary
+    /// write.
     pub fn replay(
         &mut self,
         shell: &mut dyn Shell,

@@ -13,22 +13,25 @@ use crate::rmw::Rmw;
 /// A snapshot of one key's preference list, taken when the operation starts. Later changes of the ring or of
 /// liveness do not affect operations in flight.
 ///
-/// Each position in the list belongs to one replica, which this module calls the position's *owner*. Requests
-/// go to the position's *contact*. That is normally the owner. While the owner is down, it is a fallback, or
-/// no node if there is no fallback. An owner that is not its position's contact is *absent*. A reply is
-/// matched to its position through the contact, and a [`Quorum`] counts positions.
+/// Each position in the list belongs to one replica, which this module calls the position's *owner*.
+/// (Elsewhere, "owner" means any member that has tokens on the ring.) Requests go to the position's
+/// *contact*. The contact is normally the owner. While the owner is down, the contact is a fallback; if there
+/// is no fallback, the position has no contact. An owner that is not its position's contact is *absent*. A
+/// reply is matched to its position through the contact, and a [`Quorum`] counts positions.
 ///
-/// The `u8` fields other than `len` are bit masks with one bit per position. They are normally zero while all
-/// replicas are alive. During a ring transition, the list has the old owners first, followed by the new ones.
+/// The `u8` fields other than `len` are bit masks with one bit per position. These masks are normally zero
+/// while all replicas are alive. During a ring transition, the list has the key's replicas in the old ring
+/// first, followed by those that the new ring adds.
 ///
-/// A *full owner* is one whose disk is full. For writes that need space it is absent, as if it were down. It
-/// takes part in reads and deletions if too few other replicas remain ([`Replicas::for_read_or_delete`]).
+/// An owner whose disk is full is called a *full owner*. For writes that need space it counts as absent, as
+/// if it were down. It takes part in reads and deletions if too few other replicas remain
+/// ([`Replicas::for_read_or_delete`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Replicas {
     contacts: [NodeId; PREFERENCE_LIST_LEN_MAX],
     owners: [NodeId; PREFERENCE_LIST_LEN_MAX],
     len: u8,
-    /// Positions whose owner receives no row from this operation.
+    /// Positions whose owner is absent, so that this operation sends it nothing.
     absent: u8,
     /// Positions whose contact is a fallback.
     fallbacks: u8,
@@ -39,7 +42,8 @@ pub(crate) struct Replicas {
     stale: u8,
     /// For a read: positions whose contact may hold hints for a stale owner.
     hint_holders: u8,
-    /// The sets of positions in which a quorum is required.
+    /// The positions of the key's replicas in the current ring and, during a ring transition, in the next
+    /// ring. A request needs a quorum of each set.
     quorum_masks: OwnerMasks,
 }
 
@@ -47,8 +51,8 @@ pub(crate) struct Replicas {
 const NO_NODE: NodeId = NodeId(0);
 
 impl Replicas {
-    /// Copies a preference list, truncated to [`PREFERENCE_LIST_LEN_MAX`] entries. Every owner is its own
-    /// contact.
+    /// Copies a preference list, truncated to [`PREFERENCE_LIST_LEN_MAX`] entries. Initially, the contact of
+    /// every position is its owner.
     pub(crate) fn of(list: &[NodeId], quorum_masks: OwnerMasks) -> Replicas {
         let mut contacts = [NO_NODE; PREFERENCE_LIST_LEN_MAX];
         let mut len = 0;
@@ -114,8 +118,8 @@ impl Replicas {
             .chain(indexes_in(fallbacks & !extra_hint_holders))
     }
 
-    /// Marks a live owner as stale if `may_hold_hints` returns `true` for it, which means that some node may
-    /// still hold hints for that owner. Returns whether there is such an owner.
+    /// Marks each live owner as stale if `may_hold_hints` returns `true` for it, which means that some node
+    /// may still hold hints for that owner. Returns whether any owner was marked.
     pub(crate) fn mark_stale(&mut self, may_hold_hints: impl Fn(NodeId) -> bool) -> bool {
         let is_stale = |&index: &usize| {
             let owner = self.owner(index);
@@ -143,7 +147,8 @@ impl Replicas {
         self.stale != 0
     }
 
-    /// Whether some replies do not count on their own in a read: those of stale owners and fallbacks.
+    /// Whether any contact is a stale owner or a fallback. The replies of such contacts count toward a read
+    /// quorum only under the condition that [`countable`](Replicas::countable) describes.
     pub(crate) fn has_stale_or_fallbacks(&self) -> bool {
         self.stale_or_fallbacks() != 0
     }
@@ -165,14 +170,16 @@ impl Replicas {
 
     /// The subset of the `replied` positions that counts toward a read quorum. A stale owner or a fallback
     /// may lack writes that other nodes have acknowledged, so it counts only once every live owner and every
-    /// hint holder has replied or is in the mask `exempt`.
+    /// hint holder has replied. The positions in the mask `exempt`, which are known to have no rows to
+    /// contribute, need not reply.
     pub(crate) fn countable(&self, replied: u8, exempt: u8) -> u8 {
         let required = self.live_owners() | self.hint_holders;
         if required & !(replied | exempt) == 0 { replied } else { replied & !self.stale_or_fallbacks() }
     }
 
-    /// `indexes` in the order in which to contact them. Like [`fallbacks_last`](Replicas::fallbacks_last),
-    /// except that during a ring transition the positions that count in both rings come first.
+    /// Sorts `indexes` into the order in which their nodes should be contacted. This is like
+    /// [`fallbacks_last`](Replicas::fallbacks_last), except that during a ring transition the positions that
+    /// count in both rings come first.
     pub(crate) fn contact_order(
         self,
         indexes: impl Iterator<Item = usize> + Clone,
@@ -198,12 +205,12 @@ impl Replicas {
         alive.map(move |index| self.contact(index))
     }
 
-    /// Whether some owner receives no row from this operation.
+    /// Whether any owner is absent.
     pub(crate) fn has_absent(&self) -> bool {
         self.absent != 0
     }
 
-    /// Whether the owner of position `index` receives no row from this operation.
+    /// Whether the owner of position `index` is absent.
     pub(crate) fn is_absent(&self, index: usize) -> bool {
         self.absent & bit(index) != 0
     }
@@ -222,15 +229,15 @@ impl Replicas {
         index < self.len() && (!self.is_absent(index) || self.is_fallback(index))
     }
 
-    /// The mask of the positions whose live contact counts toward a quorum. Fallbacks for full owners do not
-    /// count. If they did, a write could be acknowledged by fallbacks alone while the owners are alive, and a
-    /// reader could not know whether to contact the fallbacks, which have the new rows, or the owners, which
-    /// have the older ones.
+    /// The mask of the positions whose live contact counts toward a quorum. Fallbacks for owners with full
+    /// disks do not count. If they did, a write could be acknowledged by fallbacks alone while the owners are
+    /// alive, and a reader could not know whether to contact the fallbacks, which have the new rows, or the
+    /// owners, which have the older ones.
     fn countable_contacts(&self) -> u8 {
         self.all_positions() & !(self.absent & !(self.fallbacks & !self.full))
     }
 
-    /// The mask of the positions whose owner is alive and is its own contact.
+    /// The mask of the positions whose owner is alive and is the position's contact.
     pub(crate) fn live_owners(&self) -> u8 {
         self.all_positions() & !(self.absent | self.fallbacks)
     }
@@ -273,13 +280,14 @@ impl Replicas {
         }
     }
 
-    /// The replica set for an operation that needs no disk space. Includes the full owners if `quorum` cannot
-    /// be met without them.
+    /// The replica set for an operation that needs no disk space. Includes the owners with full disks if
+    /// `quorum` cannot be met without them.
     pub(crate) fn for_read_or_delete(self, quorum: Quorum) -> Replicas {
         if quorum.is_met_with(self.countable_contacts()) { self } else { self.with_full_owners() }
     }
 
-    /// This replica set with the full owners restored as their own contacts.
+    /// A copy of this replica set in which the owners with full disks are the contacts of their positions
+    /// again.
     pub(crate) fn with_full_owners(mut self) -> Replicas {
         for (index, (contact, owner)) in self.contacts.iter_mut().zip(self.owners).enumerate() {
             if self.full & bit(index) != 0 {
@@ -371,8 +379,8 @@ impl Environment {
         replicas
     }
 
-    /// Assigns each absent owner the next live node clockwise that is not a contact yet, while such nodes
-    /// remain. Owners that are down get their fallbacks first, since an owner with a full disk can at least
+    /// Assigns each absent owner the next live node clockwise that is not a contact yet, until no such node
+    /// is left. Owners that are down get their fallbacks first, since an owner with a full disk can at least
     /// still serve reads.
     fn add_fallbacks(&self, replicas: &mut Replicas, slot: Slot) {
         let mut fallbacks = self.ring.fallbacks(slot).filter(|&node| self.accepts_writes(node));
@@ -427,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn full_owners_serve_reads_and_deletions_only_if_the_quorum_needs_them() {
+    fn owners_with_full_disks_serve_reads_and_deletions_only_if_the_quorum_needs_them() {
         let mut replicas =
             Replicas::of(&[NodeId(1), NodeId(2), NodeId(3)], OwnerMasks { old: 0b111, new: 0 });
         let majority = replicas.quorum(Consistency::Quorum);

@@ -1,7 +1,7 @@
 //! Restore from a backup: writes rows with their original versions to all replicas of their key.
 //!
-//! Uses neither fallbacks nor hints, because hints have a maximum age, which is measured from the row's
-//! version. A hint for a row from an old backup would be dropped immediately.
+//! A restore uses neither fallbacks nor hints. Hints have a maximum age, which is measured from the row's
+//! version, so a hint for a row from an old backup would be dropped immediately.
 
 use gyre_storage::{KeyRef, Record};
 
@@ -16,8 +16,8 @@ use crate::outcome::Outcome;
 use crate::time::Now;
 
 impl Coordinator {
-    /// Stores `rows`, which must not be empty, on every replica of `key`. Ends in [`Outcome::Written`].
-    /// Idempotent.
+    /// Stores `rows`, which must not be empty, on every replica of `key`. On success, the outcome is
+    /// [`Outcome::Written`]. The operation is idempotent.
     pub fn restore(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, key: KeyRef<'_>, rows: Record) {
         let restore = AnyOperation::Restore(Box::new(RestoreOp { rows, needed: 0, awaited: Vec::new() }));
         self.begin(shell, now, Origin::admin(tag, Consistency::All), key, restore);

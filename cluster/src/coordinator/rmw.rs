@@ -9,10 +9,11 @@
 //!    when the client's consistency level for writes (the *write level*) is met. Remaining acknowledgments
 //!    are collected in the background, as for a blind write.
 //!
-//! If there is nothing to write, or the CAS conflicts on all other replicas, the primary reads the key at the
-//! client's consistency level for reads ([`super::read`]), then replies or retries. At ONE, or if fallbacks
-//! replace too many replicas, there is no CAS: the primary computes the row from that read and writes it at
-//! the write level ([`super::write`]). Two nodes that both act as primary can then lose each other's updates.
+//! If there is nothing to write, or all other replicas report a CAS conflict, the primary reads the key at
+//! the client's consistency level for reads ([`super::read`]), then replies or retries. At ONE, or if
+//! fallbacks replace too many replicas, there is no CAS: the primary computes the row from that read and
+//! writes it at the write level ([`super::write`]). Two nodes that both act as primary can then lose each
+//! other's updates.
 //!
 //! Without a CAS, increments and sibling writes update a cell that only this node writes, so the newest row
 //! of that cell is in the local store. The primary therefore merges its local record into the result of the
@@ -50,21 +51,23 @@ use crate::time::MonoMicros;
 /// The phase of an RMW.
 #[derive(Debug)]
 enum RmwPhase {
-    /// Waiting in the [queue of increments](locking) of the key.
+    /// Waiting in the key's [queue of increments](locking), which keeps increments in order.
     Queueing,
+    /// Waiting for the key's lock.
     Locking,
     /// Waiting for the local record.
     ReadingLocal,
     /// Waiting for another replica to accept the row.
     AwaitingCas,
+    /// Reading the key at the client's consistency level for reads.
     ReadingQuorum(Box<ReadRound>),
     /// Reading in order to [resolve] a CAS whose outcome is unknown.
     Resolving(Box<ReadRound>),
-    /// Writing at the write level. Contains the reply to send once that level is met.
+    /// Writing the row without a CAS, at the write level. Contains the reply to send once that level is met.
     Writing(RmwReply),
-    /// Background completion: the reply has been sent. The operation still waits for the local commit and,
-    /// unless `is_overdue` is set, for the remaining acknowledgments. `is_overdue` is set once the deadline
-    /// has passed, or if there are no acknowledgments to wait for.
+    /// The reply has been sent, and the operation continues in the background. It still waits for the local
+    /// commit and, unless `is_overdue` is set, for the remaining acknowledgments. `is_overdue` is set once
+    /// the deadline has passed, or if there are no acknowledgments to wait for.
     Background {
         is_overdue: bool,
     },
@@ -78,7 +81,8 @@ pub(crate) struct RmwOp {
     replicas: Replicas,
     /// The node that forwarded the RMW; `None` for a local client.
     forwarder: Option<Forwarder>,
-    /// After a primary failover, the attempt on the unresponsive primary, which may have applied the RMW.
+    /// Set if the RMW has failed over to this node. Describes the first attempt, in which the former primary
+    /// became unresponsive and may have applied the RMW.
     failed_over: Option<Failover>,
     /// When the operation started, or started its latest read.
     read_started_at: MonoMicros,
@@ -90,8 +94,8 @@ pub(crate) struct RmwOp {
     /// The newest version read so far.
     newest_read: Option<Version>,
     cas: Option<CasRound>,
-    /// The tag in the IDs of the current phase's requests. It distinguishes their replies from late replies
-    /// to an earlier phase.
+    /// A number that is included as a tag in the IDs of the current phase's requests. It distinguishes their
+    /// replies from late replies to an earlier phase.
     round: u8,
     is_locked: bool,
     /// Whether the operation has reserved the key, so that this node rejects other writers while the
@@ -104,10 +108,10 @@ pub(crate) struct RmwOp {
     /// Whether this node *abstains*: it could not read the key from its store, so it does not count toward
     /// the majority of the CAS.
     is_abstaining: bool,
-    /// A record saved for computing the row. If the RMW writes this node's own cell without a CAS, it is the
-    /// local record. If this node abstains, it is the result of the quorum read.
+    /// A record that is kept until the new row is computed. If the RMW writes this node's own cell without a
+    /// CAS, this field holds the local record. If this node abstains, it holds the result of the quorum read.
     base_record: Record,
-    /// The write of the row, once it has been sent.
+    /// Tracks the replicas' acknowledgments of the row; `None` until the row has been sent.
     write_round: Option<WriteRound>,
     /// The other RMWs in this group commit.
     group: Group,
@@ -173,8 +177,9 @@ impl RmwOp {
             return self.begin_attempt(cx);
         }
         if !cx.shell.accepts_own_cells() {
-            // Other replicas would store this node's cell, but the local store would not. The next RMW would
-            // then start from the old cell and undo this one on those replicas.
+            // The local store cannot store a new row of this node's own cell at present, although other
+            // replicas would. The next RMW would then start from the old local row, and undo this RMW on
+            // those replicas.
             return self.reject();
         }
         self.read_local(cx)
@@ -182,8 +187,9 @@ impl RmwOp {
 
     /// Starts an attempt to compute the row.
     fn begin_attempt(&mut self, cx: &mut Context<'_>) -> Action {
-        // A successful CAS proves only that a majority has the local record. So read first if that is not
-        // enough: at ALL, while hint holders may have newer rows, or after a failover.
+        // A successful CAS proves only that a majority of the replicas has the same record as this node. That
+        // is not enough at ALL, while hint holders may have newer rows, or after a failover. In those cases,
+        // start with a quorum read.
         let must_read = || {
             let may_be_stale =
                 self.levels.read > Consistency::Quorum || self.replicas_with_hint_holders(cx).has_stale();
@@ -269,9 +275,9 @@ impl RmwOp {
         }
     }
 
-    /// Whether the whole key must be read, although `record` has all the elements that the RMW accesses.
-    /// Before elements are added to a collection that has expired, all of its old elements must be deleted,
-    /// which requires the whole key.
+    /// Whether the whole key must be read, although `record` has all the elements that the RMW accesses. That
+    /// is the case if the RMW adds elements to a collection that has expired: all old elements must be
+    /// deleted first, so all of them must be read.
     fn needs_whole_key(&self, cx: &Context<'_>, record: &Record) -> bool {
         record.has_implicitly_deleted_rows(cx.now.wall)
             && matches!(cx.key.projection, Projection::Elements(_))
@@ -301,8 +307,9 @@ impl RmwOp {
         let actor = match self.rmw {
             RmwBuf::Collection(_) => cx.env.writer_id(cx.key.slot()),
             // Use the writer ID, which changes after a CAS whose outcome is unknown. The row of that CAS may
-            // be stored only on other replicas, and the next increment must not overwrite it. The offset
-            // keeps this counter cell apart from the one that transactions use (offset 1).
+            // be stored only on other replicas, and the next increment must not overwrite it. Adding 2 gives
+            // this counter cell a different ID from the cell that transactions use, whose ID is the writer ID
+            // plus 1.
             RmwBuf::Add(_) if self.acceptors.is_some() => cx.env.writer_id(cx.key.slot()).wrapping_add(2),
             _ => config.actor.current(),
         };
@@ -324,8 +331,8 @@ impl RmwOp {
     }
 
     /// Continues after the local read has failed. This node may have lost rows of the key, including its own
-    /// cells, so it no longer counts toward the majority. A quorum of the other replicas is read instead,
-    /// which together have every acknowledged write.
+    /// cells, so it no longer counts toward the majority. Instead, the RMW reads a quorum of the other
+    /// replicas, which between them have every acknowledged write.
     fn abstain(&mut self, cx: &mut Context<'_>) -> Action {
         self.levels.read = self.levels.read.max(Consistency::Quorum);
         self.is_abstaining = true;
@@ -406,8 +413,8 @@ impl RmwOp {
         let row = row.to_row(cx.key, version);
         let mut write = WriteRound::new(self.replicas, self.write_quorum(), self.round, version);
         if self.rmw.may_write_own_cell() {
-            // The next update of this node's cell starts from the local copy, so that copy must be the
-            // newest.
+            // The next update of this node's cell starts from the local record, so the write may succeed only
+            // once this node has stored the row.
             write.required_local_position = self.replicas.index_of(cx.env.config.node);
         }
         write.send(cx, &row);
@@ -426,8 +433,8 @@ impl RmwOp {
             return Ok((effect, cx.env.stamp_after(cx.now, record.newest_version())));
         }
         let (rmw, actor) = (self.rmw.as_rmw(), cx.env.config.actor.current());
-        // Reject a causal context whose timestamp is too far in the future. It comes from a node with a wrong
-        // clock, and would be rejected in a message from that node too.
+        // Reject a causal context whose timestamp is too far in the future. Such a timestamp comes from a
+        // node with a wrong clock, and this node would also reject it if it arrived in a peer message.
         let context_hlc = rmw::newest_version_in_context(&rmw, &Record::ABSENT)?.hlc;
         if context_hlc > cx.env.clock.now() && cx.env.clock.observe(context_hlc, cx.now.wall).is_err() {
             return Err(RmwError::ContextAhead);
@@ -438,7 +445,7 @@ impl RmwOp {
         Ok((rmw::apply_in_context(&rmw, record, cx.now.wall, dot)?.check_limits(cx.key)?, version))
     }
 
-    /// Advances as far as the replies allow.
+    /// Advances the RMW as far as the replies received so far allow.
     fn advance(&mut self, cx: &mut Context<'_>) -> Action {
         match (&mut self.phase, &mut self.write_round) {
             (RmwPhase::AwaitingCas, Some(write)) => {
@@ -453,7 +460,8 @@ impl RmwOp {
                     CasProgress::Blocked => Action::fail(Failure::InDoubt),
                     CasProgress::Rejected => {
                         if self.forwarders().any(|forwarder| !cx.env.is_alive(forwarder.node)) {
-                            // The forwarder has stopped waiting, and may have failed over to another replica.
+                            // The forwarder has stopped waiting, and may have sent the RMW to another
+                            // replica.
                             return self.reject();
                         }
                         cx.env.statistics.conflict_retries += 1;
@@ -490,8 +498,8 @@ impl RmwOp {
     }
 
     /// Post-processes an `action` that finishes the operation, and returns any other action unchanged. The
-    /// operation moves to background completion if its row is not committed locally yet, or if it has
-    /// succeeded and some replicas have not acknowledged the row yet.
+    /// operation reports its outcome but continues in the background if its row is not committed locally yet,
+    /// or if it has succeeded and some replicas have not acknowledged the row yet.
     fn finalize(&mut self, cx: &mut Context<'_>, action: Action) -> Action {
         let Action::Finish(mut outcome) = action else { return action };
         if let (Outcome::Failed(_), Some(_)) = (&outcome, self.failed_over) {
@@ -519,6 +527,8 @@ impl RmwOp {
         Action::Finish(outcome)
     }
 
+    /// Ends the current CAS, if there is one, and tells the acceptors that have prepared its row whether to
+    /// commit or abort it.
     fn end_cas(&mut self, cx: &mut Context<'_>) {
         if let (Some(mut cas), Some(write)) = (self.cas.take(), &self.write_round) {
             cas.send_decision(cx, write);

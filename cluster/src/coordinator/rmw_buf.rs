@@ -1,17 +1,18 @@
-//! Owned read-modify-writes (RMWs), which outlive the receive buffer.
+//! Read-modify-writes (RMWs) that own their data, so that they can be kept after the buffer in which they
+//! arrived is reused.
 
 use gyre_storage::KeyRef;
 
 use crate::rmw::Rmw;
 
-/// The placeholder key of operations that have none.
+/// A placeholder for operations that have no key, such as scans.
 pub(crate) const NO_KEY: KeyRef<'static> = KeyRef::at(0, b"", 0);
 
-/// The buffer space reserved for the encoded fields of an RMW other than its value. It suffices for most
-/// RMWs.
+/// The number of bytes that are preallocated for an encoded RMW in addition to its value. This suffices for
+/// the other fields of most RMWs.
 const FIELDS_BYTES: usize = 16;
 
-/// An owned RMW. Increments need no allocation.
+/// An RMW that owns its data. Increments need no allocation.
 #[derive(Debug)]
 pub(crate) enum RmwBuf {
     Add(i64),
@@ -46,8 +47,8 @@ impl RmwBuf {
         }
     }
 
-    /// Whether the RMW may write a cell that only this node writes, and that it therefore computes from its
-    /// local record. Counters, siblings and lists have such cells.
+    /// Whether the RMW may write a cell that only this node writes. The node computes the new row of such a
+    /// cell from its local record. Counters, siblings and lists have such cells.
     pub(crate) fn may_write_own_cell(&self) -> bool {
         !matches!(self, RmwBuf::Other(_))
     }

@@ -1,5 +1,6 @@
-//! RPCs whose payload the coordinator does not interpret. On the receiving node, the shell (the I/O layer)
-//! handles them. They are pub/sub requests ([`crate::pubsub`]) and forwarded transactions.
+//! RPCs whose payload the coordinator does not interpret. There are two kinds: pub/sub requests
+//! ([`crate::pubsub`]) and forwarded transactions. On the receiving node, the shell (the I/O layer) handles
+//! both.
 
 use gyre_storage::KeyRef;
 
@@ -15,8 +16,8 @@ use crate::outcome::Outcome;
 use crate::time::Now;
 
 impl Coordinator {
-    /// Sends the request `payload` to each of `nodes`. Ends in [`Outcome::RpcReplies`], with the replies of
-    /// the live nodes that respond in time.
+    /// Sends the request `payload` to each of `nodes`. The outcome is [`Outcome::RpcReplies`], which contains
+    /// the replies of the live nodes that respond in time.
     pub fn send_rpc(
         &mut self,
         shell: &mut dyn Shell,
@@ -54,7 +55,7 @@ impl Coordinator {
     }
 
     /// The node that runs transactions whose first key is `key`: the key's primary. Returns `None` if no
-    /// replica or permitted fallback is alive.
+    /// replica is alive and no fallback can be used, for example because `quorum_mode` is strict.
     pub fn primary_of(&self, key: KeyRef<'_>, quorum_mode: QuorumMode) -> Option<NodeId> {
         self.env.replicas(key, quorum_mode).primary_candidates().next()
     }
@@ -69,7 +70,7 @@ impl Coordinator {
 #[derive(Debug)]
 pub(crate) struct RpcOp {
     payload: Vec<u8>,
-    /// Whether the request is a transaction.
+    /// Whether the request is a forwarded transaction rather than a pub/sub request.
     is_transaction: bool,
     awaited: Vec<NodeId>,
     replies: Vec<(NodeId, Vec<u8>)>,
@@ -108,7 +109,7 @@ impl Operation for RpcOp {
         self.advance()
     }
 
-    /// Ends with the replies received so far.
+    /// Finishes the operation with the replies received so far.
     fn on_deadline(&mut self, _: &mut Context<'_>) -> Action {
         self.awaited.clear();
         self.advance()

@@ -1,9 +1,10 @@
-//! Cluster-wide key scans. A scan walks the ring in *pages*. A page is one request to the replicas, for keys
-//! from a range of consecutive slots that have the same replicas.
+//! Cluster-wide key scans. A scan walks the ring in *pages*. A page is a batch of keys from a range of
+//! consecutive slots that have the same replicas, and is fetched with one request to each replica that is
+//! contacted.
 //!
-//! Each replica lists only its live keys, so tombstones cost nothing as long as the replicas agree. If they
-//! disagree, one of them may have missed a deletion or a write. The scan returns such keys as *unresolved*.
-//! The caller then checks them with normal reads, which also repair them.
+//! Each replica lists only its *live* keys, those that are neither deleted nor expired, so no tombstones are
+//! sent. If the replicas disagree about a key, one of them may have missed a deletion or a write. The scan
+//! returns such keys as *unresolved*. The caller then checks them with normal reads, which also repair them.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +25,7 @@ use crate::time::Now;
 /// The exclusive upper bound of position prefixes. A *position prefix* is the first 32 bits of a key's ring
 /// position, and serves as the cursor of a scan.
 pub const PREFIX_END: u64 = 1 << 32;
-/// A position prefix consists of the slot and this many hash bits.
+/// A position prefix consists of the slot number followed by this many bits of the key's hash.
 const SLOT_SHIFT: u32 = 18;
 /// A scan returns after this many pages, however few keys it has found.
 const PAGES_MAX: usize = 64;
@@ -34,8 +35,8 @@ pub(crate) const PAGE_BYTES_MAX: u32 = 4 << 20;
 impl Coordinator {
     /// Scans the keys of database `db` whose position prefixes lie in `from..end`, at the consistency level
     /// `level`. Requests one page after another until it has about `keys_max` keys, the range ends, or it has
-    /// reached the limit on pages. Contacts only replicas, because fallbacks have few of the keys. Ends in
-    /// [`Outcome::Scanned`].
+    /// reached the limit on pages. Contacts only replicas, because fallbacks have few of the keys. On
+    /// success, the outcome is [`Outcome::Scanned`].
     #[expect(clippy::too_many_arguments, reason = "the shell, time and tag precede the command's arguments")]
     pub fn scan(
         &mut self,
@@ -77,7 +78,7 @@ enum Page {
     Failed,
 }
 
-/// A scan in progress: one page at a time.
+/// A scan in progress. It requests one page at a time.
 #[derive(Debug)]
 pub(crate) struct ScanOp {
     /// The approximate number of keys to collect before returning.
@@ -88,8 +89,8 @@ pub(crate) struct ScanOp {
     level: Consistency,
     from: u64,
     end: u64,
-    /// The tag in the IDs of the current page's requests, which distinguishes their replies from late replies
-    /// for an earlier page.
+    /// A number that is included as a tag in the IDs of the current page's requests. It distinguishes their
+    /// replies from late replies for an earlier page.
     round: u8,
     pages_done: usize,
     /// Whether the last page stopped before the end of its range, because it was full or took too long.
@@ -133,8 +134,8 @@ impl ScanOp {
         self.advance(cx)
     }
 
-    /// Contacts replicas until received and outstanding replies can form a quorum. Completes the page once a
-    /// quorum has replied.
+    /// Contacts further replicas until those that have replied or are expected to reply are enough for a
+    /// quorum. Completes the page once a quorum has replied.
     fn advance(&mut self, cx: &mut Context<'_>) -> Action {
         for index in 0..self.replicas.len() {
             let is_idle = matches!(self.pages.get(index), Some(Page::Idle));
@@ -236,8 +237,8 @@ impl Operation for ScanOp {
     }
 }
 
-/// The exclusive end, as a position prefix, of the consecutive slots from `slot` on that have the same
-/// replicas as `slot`, in any order.
+/// Finds the first slot after `slot` that has a different set of replicas, and returns the position prefix at
+/// which that slot begins. Returns [`PREFIX_END`] if there is no such slot.
 fn range_end(ring: &Ring, slot: Slot) -> u64 {
     let replicas = ring.owners(slot);
     let is_same = |other: &Slot| ring.owners(*other).iter().all(|node| replicas.contains(node));

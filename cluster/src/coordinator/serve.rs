@@ -86,8 +86,8 @@ impl Coordinator {
             } => {
                 let replicas =
                     self.env.replicas_as_primary(key, &rmw, levels).filter(|_| now.wall <= deadline);
-                // Decline an RMW that may fail over unless a majority of the real replicas is alive. A new
-                // primary would not see a row that only fallbacks store, and would apply the RMW again.
+                // Decline an RMW that may fail over unless a majority of the key's own replicas is alive. A
+                // new primary would not see a row that only fallbacks store, and would apply the RMW again.
                 let replicas = replicas.filter(|replicas| !may_fail_over || replicas.has_live_majority());
                 let Some(replicas) = replicas else {
                     return shell.respond(link, &Message::Failed { request, reason: Reason::NotReplica });

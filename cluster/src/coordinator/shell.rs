@@ -16,15 +16,16 @@ use crate::time::MonoMicros;
 use crate::topology::DatabaseRange;
 use crate::transaction::TransactionId;
 
-/// The key of an entry of the transaction log.
+/// The key of an entry in the transaction log, where a node persists its intents and Paxos votes.
 pub(super) type LogKey = [u8; 20];
 
-/// The shell's ID for an operation that it started, returned with the outcome. Opaque to the coordinator.
+/// The shell's ID for an operation that it has started. The coordinator does not interpret the ID, and passes
+/// it back with the outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Tag(pub u64);
 
-/// The shell's ID for the link on which a peer's request arrived. The reply is sent on the same link. Either
-/// node may have opened it.
+/// The shell's ID for the link on which a peer's request arrived. The reply is sent on the same link. The
+/// link may have been opened by this node or by the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct LinkId(pub u64);
 
@@ -41,7 +42,7 @@ impl OpId {
     /// The largest index, which limits the number of concurrent operations.
     pub(crate) const INDEX_MAX: u32 = (1 << 24) - 1;
 
-    /// Packs this ID and `round` into the ID of a request. `round` is a tag that the operation chooses for
+    /// Packs this ID and `round` into the ID of a request. `round` is a number that the operation chooses for
     /// each of its steps, so that it can tell the replies to the current step from late replies to an earlier
     /// one.
     pub(crate) fn request(self, round: u8) -> RequestId {
@@ -105,7 +106,7 @@ pub enum PeerReplyKind {
     Flushed,
     /// [`Message::Found`].
     Found,
-    /// Like `Found`, but fails if the record is a collection larger than `bytes`.
+    /// Like `Found`, but the reply is an error if the record is a collection larger than `bytes`.
     FoundUpTo { bytes: usize },
     /// [`Message::DigestReply`].
     DigestReply,
@@ -129,7 +130,8 @@ pub trait Shell {
 
     /// The time since which this worker's link to `peer` has made no progress in either direction although
     /// traffic was expected ([`crate::stall`]). Returns `None` if the link is making progress or nothing is
-    /// expected. If nothing is expected, the shell pings the peer, so that traffic is expected from `now` on.
+    /// expected. If nothing is expected, the shell also pings the peer, so that a later call can detect a
+    /// stall if the ping goes unanswered.
     fn stalled_since(&mut self, peer: NodeId, now: MonoMicros) -> Option<MonoMicros> {
         let _ = (peer, now);
         None
@@ -160,12 +162,13 @@ pub trait Shell {
     fn begin_rmw(&mut self, key: KeyRef<'_>, version: Version) -> bool;
 
     /// Marks the RMW of `key` with `version` as in doubt: this node has abandoned it, but other replicas may
-    /// have its row or still receive it. Keys may share a mark, so other keys may appear to be in doubt too.
+    /// have its row or still receive it. Several keys may share one mark, so RMWs of other keys may appear to
+    /// be in doubt too.
     fn mark_in_doubt(&mut self, key: KeyRef<'_>, version: Version);
 
-    /// Records that another replica has taken over as primary. This fences the RMWs that were requested up to
-    /// `requested_at` on the keys that hash to `key_hash`. Keys may share a fence, so RMWs of other keys may
-    /// be fenced too.
+    /// Records that another replica has taken over as primary. This fences (causes this node to reject) the
+    /// former primary's RMWs that were requested up to `requested_at` on the keys that hash to `key_hash`.
+    /// Several key hashes may share one fence, so RMWs of other keys may be fenced too.
     fn record_failover(&mut self, key_hash: u64, requested_at: Hlc);
 
     /// Whether [`record_failover`](Shell::record_failover) has fenced an RMW that was requested at
@@ -177,9 +180,9 @@ pub trait Shell {
     /// event-loop iteration are committed together or in order.
     fn apply(&mut self, ticket: Ticket, row: &Row<'_>);
 
-    /// Adds a hint that `target` lacks the row of `key` with the version `missed`. The hint joins the current
-    /// batch, so it is stored together with the rows added before it. If the store has no capacity for it,
-    /// the effect is that of [`drop_hint`](Shell::drop_hint), and no operation fails.
+    /// Adds a hint that `target` lacks the row of `key` with the version `missed`. The hint is added to the
+    /// current batch, so it is stored together with the rows added before it. If the store has no room for
+    /// the hint, the effect is that of [`drop_hint`](Shell::drop_hint), and no operation fails.
     fn store_hint(&mut self, target: NodeId, key: KeyRef<'_>, missed: Version);
 
     /// Reports that a node lacks the row of `key` with the version `missed`, and that no hint can be stored.
@@ -188,8 +191,9 @@ pub trait Shell {
     fn drop_hint(&mut self, key: KeyRef<'_>, missed: Version);
 
     /// Sets the entry `key` of the [transaction log](gyre_storage::Store::transaction_log) to `value`, or
-    /// deletes it, in the current batch. The shell calls [`on_applied`](super::Coordinator::on_applied) as
-    /// after [`apply`](Shell::apply). As with a row, a value of
+    /// deletes the entry if `value` is `None`. The change is added to the current batch, and the shell
+    /// reports the result through [`on_applied`](super::Coordinator::on_applied), just as for
+    /// [`apply`](Shell::apply). As with a row, a value of
     /// [`large_bytes`](super::CoordinatorConfig::large_bytes) or more may be stored in a separate batch.
     fn log(&mut self, ticket: Ticket, key: &[u8], value: Option<&[u8]>);
 
@@ -203,17 +207,17 @@ pub trait Shell {
         true
     }
 
-    /// Reads the local record of `key`, or the part of it that the key's
-    /// [projection](gyre_storage::Projection) selects, from memory. Returns `None` if that needs a disk read;
-    /// the shell then calls [`on_local_record`](super::Coordinator::on_local_record) or
+    /// Returns the local record of `key`, or the part of it that the key's
+    /// [projection](gyre_storage::Projection) selects, if it is in memory. Returns `None` if a disk read is
+    /// needed; the shell then calls [`on_local_record`](super::Coordinator::on_local_record) or
     /// [`on_large_collection`](super::Coordinator::on_large_collection). The record need not include
     /// uncommitted rows.
     fn read(&mut self, ticket: Ticket, key: KeyRef<'_>) -> Option<Record>;
 
-    /// Reads one page of live keys, and delivers it by [`on_scanned`](super::Coordinator::on_scanned).
+    /// Reads one page of a key scan, and delivers it through [`on_scanned`](super::Coordinator::on_scanned).
     fn scan(&mut self, ticket: Ticket, range: &ScanRange);
 
-    /// Counts the live keys of `slots`, and delivers the result by
+    /// Counts the existing keys in `slots`, and delivers the result through
     /// [`on_counted`](super::Coordinator::on_counted).
     fn count(&mut self, ticket: Ticket, slots: &SlotSet);
 
@@ -227,8 +231,9 @@ pub trait Shell {
 
     /// Like [`lock`](Shell::lock), for an RMW whose primary is this node. The shell may defer granting a free
     /// lock until it has processed the other inputs of this event-loop iteration. RMWs of the same key among
-    /// those inputs can then join this one in a group commit. Handling the locked keys together also lets the
-    /// CPU overlap their cache misses.
+    /// those inputs can then join this one in a group commit. Granting many locks together also lets the CPU
+    /// fetch the data of their keys from memory in parallel, instead of waiting for one cache miss after
+    /// another.
     fn lock_deferred(&mut self, key_hash: u64, op: OpId, lock_request: LockRequest) -> LockResult {
         self.lock(key_hash, op, lock_request)
     }
@@ -239,13 +244,13 @@ pub trait Shell {
     /// Reports the outcome of the operation started with `tag`, possibly before the call that started it
     /// returns.
     ///
-    /// A `receipt` tells `WAIT` how many replicas have acknowledged a write. Every write has one, unless it
-    /// is known to have written nothing. A read has none, and the receipt of any other operation should be
-    /// ignored.
+    /// A `receipt` tells `WAIT` how many replicas have acknowledged a write. Every write has a receipt,
+    /// unless it is known to have written nothing. A read has none. Other operations may have a receipt, but
+    /// the shell should ignore it.
     fn finish(&mut self, tag: Tag, outcome: Outcome, receipt: Option<Receipt>);
 
-    /// Reports that a write of `key` with a causal context has left many siblings, or has merged them because
-    /// there were too many. The shell should alert the operator.
+    /// Reports that `key` has many siblings after a write with a causal context, or that the write has merged
+    /// the siblings because there were too many. The shell should alert the operator.
     fn report_siblings(&mut self, key: KeyRef<'_>, sibling_alert: SiblingAlert) {
         let _ = (key, sibling_alert);
     }

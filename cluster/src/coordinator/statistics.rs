@@ -5,7 +5,7 @@ use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
 use crate::rmw::SiblingAlert;
 
-/// The classes by which operations are counted.
+/// The classes into which the statistics divide operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OperationClass {
     Read,
@@ -36,7 +36,8 @@ impl OperationClass {
 /// How many operations of one class and consistency level have ended with each kind of outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OutcomeCounts {
-    /// Completed operations, including those that returned an error because of the data they read.
+    /// Completed operations, including those that returned an error because of the data that they read, such
+    /// as an `INCR` of a value that is not a number.
     pub completed: u64,
     /// Operations that failed with [`Failure::Unavailable`], [`Failure::DiskFull`],
     /// [`Failure::ClockUnverified`], [`Failure::InDoubt`] or [`Failure::NoPrimary`].
@@ -56,18 +57,19 @@ pub struct Statistics {
     /// The peers that are connected, but that requests currently skip because the connection has stalled.
     /// Sorted by node ID.
     pub unresponsive: Vec<NodeId>,
-    /// Reads whose replicas disagreed.
+    /// Reads in which the replicas returned different digests.
     pub digest_mismatches: u64,
-    /// Read repairs that the read waited for. They are sent to replicas that have replied to the read.
+    /// Read repairs sent to replicas that had replied to the read. A read waits for such repairs before it
+    /// returns its result.
     pub repairs_blocking: u64,
-    /// Read repairs that the read did not wait for. They are sent to replicas that have not replied to the
-    /// read.
+    /// Read repairs sent to replicas that had not replied to the read. A read does not wait for such repairs.
     pub repairs_background: u64,
-    /// Hedged reads (speculative retries): requests to a further replica because the first ones were slow.
+    /// Hedged reads (speculative retries): requests that a read sent to an additional replica because the
+    /// replicas that it had asked first were slow.
     pub speculative_retries: u64,
-    /// Interrupted transactions that this worker has recovered, with the decision to commit.
+    /// Unfinished transactions that this worker has recovered by committing them.
     pub recovered_commits: u64,
-    /// Interrupted transactions that this worker has recovered, with the decision to abort.
+    /// Unfinished transactions that this worker has recovered by aborting them.
     pub recovered_aborts: u64,
     /// Writes with a causal context that left their key with so many siblings that the operator is warned.
     pub writes_with_many_siblings: u64,
@@ -78,21 +80,22 @@ pub struct Statistics {
     pub siblings_dropped: u64,
     /// Read-modify-writes sent to the key's primary on another node.
     pub forwarded: u64,
-    /// Blind writes that were resent with a new version because a replica had reported them as superseded.
-    /// Either the replica may have held an earlier write that had a greater version because its coordinator's
-    /// clock was ahead, or a read-modify-write with a greater version may not have seen the blind write.
+    /// Blind writes that were resent with a new version because a replica had reported them as superseded. A
+    /// replica does so in two cases. In the first case, the replica may hold a row with a greater version,
+    /// for example one written earlier by a node whose clock is ahead. In the second case, a
+    /// read-modify-write with a greater version may have read the key before the blind write arrived.
     pub superseded_writes: u64,
     /// Read-modify-writes that were retried after a compare-and-set conflict, and transactions that had to
     /// run again.
     pub conflict_retries: u64,
-    /// Rows written with fallbacks in place of replicas that were down.
+    /// Rows that were sent to at least one fallback in place of a replica that was down.
     pub fallback_writes: u64,
     /// How often a peer was marked unresponsive because its link had stalled.
     pub marked_unresponsive: u64,
     /// Peer requests rejected because they were routed by an outdated ring.
     pub fenced_requests: u64,
-    /// Hints that were requested at the end of a write, because a replica or its fallback had not
-    /// acknowledged the row.
+    /// Hints that this worker stored, or asked another node to store, at the end of a write because a replica
+    /// or its fallback had not acknowledged the row.
     pub hints_for_missing_acks: u64,
     /// Records that this node has delivered by hinted handoff.
     pub replayed: u64,

@@ -9,7 +9,7 @@ use crate::time::MonoMicros;
 /// How long an operation waits before it [polls](super::context::Context::poll_soon) again.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The kind of timer that has fired.
+/// The reason why a timer has fired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TimerKind {
     /// The operation is still waiting for replies. A read may now send a hedged request to another replica,
@@ -22,14 +22,15 @@ pub(crate) enum TimerKind {
 /// The timers of all operations, in one FIFO queue for each kind of delay, so that both setting a timer and
 /// taking a due one are O(1).
 ///
-/// A queue with a constant delay is always sorted by due time. The delay of hedged reads varies, so a timer
-/// can be queued behind one that is due later. That delay changes slowly, so such a timer fires only slightly
-/// late, which is harmless.
+/// A queue with a constant delay is always sorted by due time. The exception is the queue of hedged reads,
+/// which are requests that a slow read sends to one more replica. Their delay follows the recent latency of
+/// peers, so a timer can be queued behind one that is due later. Because the delay changes slowly, such a
+/// timer fires only slightly late, which is harmless.
 #[derive(Debug)]
 pub(crate) struct Timers {
-    /// When to hedge each read.
+    /// The time at which each read sends its hedged request.
     pub(crate) hedges: VecDeque<(MonoMicros, OpId)>,
-    /// Polling operations, by the time of their last poll.
+    /// The operations that poll, each with the time of its last poll.
     pub(crate) polls: VecDeque<(MonoMicros, OpId)>,
     /// The deadlines of reads, writes, transactions and local read-modify-writes, and of the first phase of
     /// `FLUSHDB`, which reads the clocks of all members.
@@ -54,8 +55,8 @@ impl Deadlines {
         Deadlines { timeout, started: VecDeque::new() }
     }
 
-    /// Starts the timeout of `op`, or of its next step if each step has its own timeout. Returns the
-    /// deadline.
+    /// Starts the timeout of `op`, and returns the deadline. An operation whose steps each have their own
+    /// timeout calls this again for every step.
     pub(crate) fn start(&mut self, now: MonoMicros, op: OpId) -> MonoMicros {
         self.started.push_back((now, op));
         now + self.timeout
@@ -79,8 +80,8 @@ impl Timers {
         }
     }
 
-    /// Takes the next timer that is due at `now`, and discards the timers of operations that are no longer in
-    /// flight.
+    /// Removes and returns the next timer that is due at `now`. Also discards the timers of operations that
+    /// are no longer in flight.
     pub(crate) fn pop_due(
         &mut self,
         now: MonoMicros,

@@ -1,14 +1,15 @@
 //! Quorum writes with last-write-wins versions. A write is blind: it reads nothing.
 //!
 //! 1. The coordinator assigns the row a version and sends it in parallel to all *contacts*: the key's live
-//!    replicas, and the fallbacks for the others. For each replica that is down, one of the contacts stores a
-//!    hint. (The code calls the key's own replicas *owners*, to distinguish them from fallbacks.)
+//!    replicas, and the fallbacks for the replicas that are down. For each replica that is down, one of the
+//!    contacts stores a hint. (The code calls the key's own replicas *owners*, to distinguish them from
+//!    fallbacks.)
 //! 2. The write succeeds once a quorum has the row, unless a contact in that quorum reports the row as
 //!    *superseded*. A contact does so in two cases:
 //!    - The contact may hold a row with a greater version. That row may have been written before this write
-//!      began, by a node whose clock is ahead. The replies have advanced the coordinator's clock, so the
-//!      coordinator resends its row once with a new version. Any row that is newer than that version was
-//!      written concurrently.
+//!      began, by a node whose clock is ahead, and must then not win. The coordinator therefore resends its
+//!      row with a new version. One resend is enough: the replies have advanced the coordinator's clock past
+//!      all earlier writes, so any row with an even greater version was written concurrently and may win.
 //!    - A read-modify-write (RMW) with a greater version may have read the key before the row arrived
 //!      ([`super::rmw`]), and would overwrite the row without having seen it. The coordinator resends the row
 //!      with a new version, and repeats that until no such RMW is reported.
@@ -16,7 +17,7 @@
 //!    until every contact has replied or the deadline has passed. This step is skipped if too many writes are
 //!    already completing in the background.
 //! 4. If a replica has not acknowledged the row and no hint has been stored for that replica yet, a node that
-//!    has the row stores one.
+//!    has the row stores such a hint.
 //!
 //! RMWs use the same code, [`WriteRound`], to replicate the row that they have computed.
 
@@ -40,7 +41,7 @@ use crate::time::{MonoMicros, Now};
 impl Coordinator {
     /// Blindly writes `value` to `key`, or deletes the key if `value` is `None`. On success, the outcome is
     /// [`Outcome::Written`]. Returns the operation's ID, or `None` if nothing was sent.
-    #[expect(clippy::too_many_arguments, reason = "the shell, time and tag precede the command's arguments")]
+    #[expect(clippy::too_many_arguments, reason = "every operation also takes `shell`, `now` and `tag`")]
     pub fn write(
         &mut self,
         shell: &mut dyn Shell,
@@ -176,10 +177,12 @@ impl Operation for WriteOp {
 pub(crate) struct WriteRound {
     pub(crate) replicas: Replicas,
     pub(crate) quorum: Quorum,
+    /// The number of this attempt, which is embedded in its request IDs. It distinguishes the replies to this
+    /// attempt from late replies to an earlier one.
     round: u8,
     pub(crate) version: Version,
-    /// If set, the write succeeds only once this node has stored the row, however many other replicas have
-    /// acknowledged it. The value is this node's position.
+    /// If set, the write succeeds only once this node has stored the row, no matter how many other replicas
+    /// have acknowledged it. The value is this node's position.
     pub(crate) required_local_position: Option<usize>,
     /// The mask of the replicas that rejected the row because their disks are full.
     disk_full_mask: u8,
@@ -197,7 +200,7 @@ enum Superseded {
 }
 
 impl WriteRound {
-    /// Creates a round for a row that has yet to be sent and must reach a `quorum` of `replicas`.
+    /// Creates an attempt to store a row on a `quorum` of `replicas`. Does not send the row yet.
     pub(crate) fn new(replicas: Replicas, quorum: Quorum, round: u8, version: Version) -> WriteRound {
         WriteRound {
             replicas,
@@ -244,7 +247,7 @@ impl WriteRound {
         }
     }
 
-    /// The request ID of this round.
+    /// The request ID of this attempt.
     pub(crate) fn request(&self, cx: &Context<'_>) -> RequestId {
         cx.op.request(self.round)
     }
@@ -282,7 +285,7 @@ impl WriteRound {
         }
     }
 
-    /// Whether no contact's reply is outstanding.
+    /// Whether every contact has replied or failed.
     pub(crate) fn has_all_replies(&self) -> bool {
         self.quorum.pending() == 0
     }
@@ -293,7 +296,7 @@ impl WriteRound {
         self.required_local_position.is_some_and(|index| self.quorum.pending() & bit(index) != 0)
     }
 
-    /// Ends the round: for every replica that may lack the row and has no hint yet, stores a hint on a node
+    /// Ends the attempt. For every replica that may lack the row and has no hint yet, stores a hint on a node
     /// that has the row. If no node has acknowledged the row, there is nothing to hand off.
     pub(crate) fn store_missing_hints(&self, cx: &mut Context<'_>) {
         let WriteRound { replicas, quorum, .. } = self;
@@ -325,22 +328,24 @@ impl WriteRound {
     /// The outcome of a write that can no longer meet its consistency level, or has timed out.
     pub(crate) fn give_up(&self) -> Action {
         let (needed, acked) = (self.quorum.needed(), self.quorum.acked());
-        // If every replica has rejected the row, the write has had no effect, unless this node is required to
-        // store it. The row may then belong to this node's own counter or sibling cell, and the local store
-        // writes such a row once space is free. The outcome is therefore unknown in that case.
+        // If every replica has rejected the row because of a full disk, the write has had no effect. The
+        // exception is a row that this node is required to store. Such a row may belong to this node's own
+        // counter or sibling cell, and the local store then writes it later, once space is free. The outcome
+        // of that write is therefore unknown.
         if self.required_local_position.is_none()
             && self.disk_full_mask.count_ones() as usize == self.replicas.len()
         {
             return Action::fail(Failure::DiskFull { needed, with_space: 0 });
         }
-        // A quorum may have the row while the required acknowledgment of this node is missing. Cap the count,
-        // so that the error always reports fewer acknowledgments than were needed.
+        // The write can fail although a quorum has the row, if this node is required to store the row and has
+        // not done so. Cap the count, so that the error always reports fewer acknowledgments than were
+        // needed.
         Action::time_out(needed, acked.min(needed.saturating_sub(1)))
     }
 }
 
 impl Context<'_> {
-    /// Stores `row` on `node`, with hints for the replicas that do not receive it. Returns `false` if the
+    /// Asks `node` to store `row`, together with a hint for each replica in `hints`. Returns `false` if the
     /// request cannot be sent.
     pub(crate) fn apply_at(
         &mut self,
@@ -359,8 +364,8 @@ impl Context<'_> {
         (self.env.peers.are_all_writable || self.env.is_alive(node)) && self.shell.send(node, &message)
     }
 
-    /// Stores a hint for `target` on `node`, which must have the rows that `target` has missed. Returns
-    /// `false` if the request cannot be sent.
+    /// Asks `node` to store a hint that the replica `target` has missed the version `missed`. `node` must
+    /// have the rows that `target` has missed. Returns `false` if the request cannot be sent.
     pub(crate) fn store_hint_on(&mut self, node: NodeId, target: NodeId, missed: Version) -> bool {
         let key = self.key;
         if self.is_self(node) {

@@ -6,7 +6,7 @@ use gyre_storage::{Body, Cell, Hlc, KeyRef, Row, SLOTS, Store, UnixMillis, Versi
 
 use super::*;
 
-/// Enough for about 10,000 keys.
+/// The data limit in these tests, which leaves room for about 10,000 keys.
 const LIMIT_BYTES: u64 = 1_300_000;
 
 struct Node {
@@ -68,7 +68,7 @@ impl Node {
 }
 
 #[test]
-fn eviction_stops_at_ninety_percent_of_the_limit() {
+fn eviction_shrinks_the_data_to_ninety_percent_of_the_limit() {
     for policy in ["allkeys-lru", "allkeys-lfu", "allkeys-random"] {
         let mut node = Node::new(policy);
         node.set(0..30_000, None);
@@ -92,7 +92,7 @@ fn overwritten_and_expired_values_do_not_count_toward_the_limit() {
 }
 
 #[test]
-fn lru_keeps_recently_read_keys_and_lfu_frequently_read_keys() {
+fn lru_keeps_recently_read_keys_and_lfu_keeps_frequently_read_keys() {
     let remaining = |policy| {
         let mut node = Node::new(policy);
         node.set(0..12_000, None);
@@ -149,7 +149,7 @@ fn a_node_evicts_only_its_share_and_never_internal_keys() {
 }
 
 #[test]
-fn being_over_the_limit_does_not_depend_on_which_node_is_primary() {
+fn only_unevictable_keys_put_a_node_over_the_limit_whichever_node_is_their_primary() {
     let mut node = Node::new("volatile-lru");
     node.primary_slots = SlotSet::default();
     node.set(0..12_000, Some(1 << 40));
@@ -160,7 +160,7 @@ fn being_over_the_limit_does_not_depend_on_which_node_is_primary() {
 }
 
 #[test]
-fn evicting_an_oversized_key_evicts_no_others() {
+fn no_other_key_is_evicted_if_evicting_one_oversized_key_frees_enough() {
     let mut node = Node::new("allkeys-lru");
     node.set(0..500, None);
     node.put(KeyRef::new(0, b"large"), None, Body::Value(&vec![0; 2_000_000]));

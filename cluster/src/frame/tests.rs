@@ -1,5 +1,5 @@
-//! Framing tests: messages round-trip however the stream is split, and hostile input is rejected in bounded
-//! memory.
+//! Framing tests: messages round-trip no matter how the byte stream is split into reads, and hostile input is
+//! rejected without using unbounded memory.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -15,7 +15,8 @@ fn buffered_bytes(reassembler: &Reassembler) -> usize {
     reassembler.unfinished().map(<[u8]>::len).sum()
 }
 
-/// Decodes all of `bytes`, delivered in pieces of the given sizes as on a real link.
+/// Decodes all of `bytes`, delivering them in pieces, as a socket would. The sizes of the pieces cycle
+/// through `read_sizes`.
 fn read_all(limits: FrameLimits, bytes: &[u8], read_sizes: &[usize]) -> Result<Vec<Message>, FrameError> {
     let mut reassembler = Reassembler::new(limits);
     let (mut buffer, mut messages, mut offset) = (Vec::new(), Vec::new(), 0);
@@ -58,7 +59,7 @@ fn write(writer: &mut FrameWriter, kind: u8, hlc: Hlc, payload: &[u8], outbox: &
 }
 
 #[test]
-fn a_small_message_is_one_frame_read_in_place() {
+fn a_small_message_is_one_frame_and_is_decoded_without_copying() {
     let mut outbox = Vec::new();
     FrameWriter::write_message(7, Hlc(99), &[b"head", b"", b"tail"], &mut outbox);
     assert_eq!(outbox.len(), FRAME_HEADER_BYTES + 8);
@@ -70,7 +71,7 @@ fn a_small_message_is_one_frame_read_in_place() {
 }
 
 #[test]
-fn an_incomplete_frame_reports_the_bytes_it_needs() {
+fn the_reassembler_reports_how_many_bytes_it_needs_for_an_incomplete_frame() {
     let mut outbox = Vec::new();
     FrameWriter::write_message(1, Hlc(1), &[b"abcdef"], &mut outbox);
     let mut reassembler = Reassembler::default();
@@ -103,7 +104,7 @@ fn long_messages_interleave_with_each_other_and_with_short_ones() {
 }
 
 #[test]
-fn smaller_messages_can_be_opened_alongside_the_largest() {
+fn the_largest_open_message_does_not_count_toward_the_limit_on_their_total_size() {
     let mut writer = FrameWriter::new(SMALL_LIMITS);
     assert!(
         writer.is_within_limit(SMALL_LIMITS.message_bytes_max)
@@ -120,7 +121,7 @@ fn smaller_messages_can_be_opened_alongside_the_largest() {
 }
 
 #[test]
-fn a_peer_cannot_open_more_than_the_link_allows() {
+fn chunked_messages_that_exceed_the_limits_of_the_link_are_rejected() {
     let first_chunk = |stream: u32, total: usize| {
         let mut bytes = Vec::new();
         write_chunk_header(1, Hlc(0), stream, 0, total, &mut bytes);
@@ -192,7 +193,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
-    fn hostile_input_never_panics_or_buffers_more_than_was_received(
+    fn the_reassembler_never_panics_or_buffers_more_than_it_received_on_hostile_input(
         frames in vec((0u32..40, 0u8..3, 0u8..9, vec(0u8..3, 0..40)), 0..20),
         noise in vec(any::<u8>(), 0..60),
     ) {

@@ -23,8 +23,9 @@ pub struct GossipSettings {
     pub interval_ms: u64,
     /// Number of random live peers contacted per round, from 1 to [`FAN_OUT_MAX`].
     pub fan_out: usize,
-    /// A peer is marked down when its suspicion level, *phi*, exceeds this value. While the peer is silent,
-    /// phi rises by 1 in 2.3 times the mean gap between the peer's heartbeats.
+    /// A peer is marked down when its suspicion level, *phi*, exceeds this value. Phi is proportional to how
+    /// long the peer has been silent. For example, if its heartbeats arrive once per second on average, phi
+    /// rises by 1 for every 2.3 seconds of silence.
     pub phi_threshold: f64,
 }
 
@@ -69,7 +70,7 @@ pub enum GossipEffect {
     Down { peer: NodeId, cause: DownCause },
     /// The peer's disk has become full, or has free space again. The peer stays up either way.
     DiskSpace { peer: NodeId, has_free_space: bool },
-    /// The set of nodes for which the peer holds hints has changed.
+    /// The peer now holds hints for a different set of nodes: those in `hint_targets`.
     HintTargets { peer: NodeId, hint_targets: HintTargetSet },
     /// Send this node's topology to the peer, because the peer has a different topology with the same or an
     /// earlier epoch.
@@ -79,14 +80,14 @@ pub enum GossipEffect {
 /// Why a peer is down.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum DownCause {
-    /// It has been silent for too long.
+    /// The peer has been silent for too long.
     Silence {
         /// The peer's phi, which exceeds the threshold.
         phi: f64,
     },
-    /// It has announced that it is shutting down.
+    /// The peer has announced that it is shutting down.
     Stopping,
-    /// It has announced that its store has failed.
+    /// The peer has announced that its store has failed.
     StoreFailed,
 }
 
@@ -95,9 +96,9 @@ pub enum DownCause {
 pub enum Liveness {
     /// The peer has not been marked up since this node started. It is treated as down.
     Unknown,
-    /// Its heartbeats are arriving.
+    /// The peer's heartbeats are arriving.
     Up,
-    /// It was up, but has gone silent, or has announced its shutdown or the failure of its store.
+    /// The peer was up, but has gone silent, or has announced its shutdown or the failure of its store.
     Down,
 }
 

@@ -2,8 +2,8 @@
 //!
 //! An *entry* is one item of a node's state, such as its address. Only that node writes its entries. It
 //! numbers its updates within an incarnation, and the *version* of an entry is the number of the update that
-//! wrote it. One number, the highest version that a peer has received, therefore describes exactly which of
-//! the node's entries the peer has: it lacks those with a higher version. This is Scuttlebutt reconciliation
+//! wrote it. A single number, the highest version that a peer has received, therefore tells which of the
+//! node's entries the peer lacks: exactly those with a higher version. This is Scuttlebutt reconciliation
 //! (van Renesse, Dumitriu, Gough and Thomas, "Efficient Reconciliation and Flow Control for Anti-Entropy
 //! Protocols", LADIS 2008).
 
@@ -12,17 +12,18 @@ use std::sync::Arc;
 use super::node_state;
 use crate::wire::{Malformed, Reader, put_varint, varint_bytes};
 
-/// Maximum number of entries per node, including kinds that newer versions of Gyre may add.
+/// Maximum number of entries per node, including entries of kinds that later releases of Gyre may add.
 pub const ENTRIES_MAX: usize = 32;
 /// Maximum size of an entry's value.
 pub const ENTRY_BYTES_MAX: usize = 512;
-/// Maximum total size of the values of one node's entries. It ensures that all of a node's entries fit in one
-/// message.
+/// Maximum total size of the values of one node's entries. This limit ensures that all of a node's entries
+/// fit in one message.
 pub const NODE_BYTES_MAX: usize = 2_048;
 
 /// One versioned item of a node's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GossipEntry {
+    /// Which item of the state this is, such as the address or the rack. A node has one entry of each kind.
     pub kind: u8,
     /// The number of the update that wrote this entry, starting at 1.
     pub version: u64,
@@ -106,7 +107,8 @@ impl GossipEntries {
             self.replace(Arc::clone(entries));
             return entries.iter().any(|entry| node_state::is_urgent(entry.kind));
         }
-        // During a burst of updates, most entries have already arrived through another peer.
+        // Return early if nothing is new. This is common during a burst of updates, because several peers
+        // relay the same entries.
         if entries.iter().all(|entry| self.list.contains(entry)) {
             return false;
         }

@@ -4,14 +4,14 @@ use super::entry::ENTRY_BYTES_MAX;
 use crate::node::NodeId;
 use crate::wire::{Malformed, Reader, put_count};
 
-/// Maximum number of targets listed.
+/// Maximum number of targets that the set lists. If there are more, the list is truncated.
 const LISTED_MAX: usize = 16;
 const _: () = assert!(2 + 8 * LISTED_MAX < ENTRY_BYTES_MAX, "the list must fit in one gossip entry");
 
 /// The nodes for which a hint holder has hints.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HintTargetSet {
-    /// In ascending order.
+    /// The IDs of the targets, in ascending order.
     listed: Vec<NodeId>,
     /// Whether the list was truncated, in which case any node may be a target.
     is_truncated: bool,

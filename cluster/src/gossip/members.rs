@@ -8,9 +8,10 @@ use crate::topology::Topology;
 
 /// The members whose state is gossiped.
 ///
-/// A sorted vector is efficient for both lookups and scans. A message lists members mostly in ascending
-/// order, so the member to look up is usually the one after the previous match. The scan of up to 10,000
-/// members in each gossip round reads memory sequentially.
+/// A sorted vector is efficient for both lookups and scans. Lookups are fast because a gossip message lists
+/// members mostly in ascending order of ID, so the next member to look up usually follows the one that was
+/// found last. Scans are fast because they read memory sequentially, which matters because each gossip round
+/// scans all members, of which there may be 10,000.
 #[derive(Clone, Debug)]
 pub(super) struct Members {
     /// Never empty: this node is always in it.
@@ -50,7 +51,7 @@ impl Members {
         self.list.get_mut(index)
     }
 
-    /// The index of `id`. `likely_index` is tried first.
+    /// The index of the member `id`. Checks `likely_index` first, and then falls back to a binary search.
     pub(super) fn find(&self, likely_index: usize, id: NodeId) -> Option<usize> {
         if self.list.get(likely_index).is_some_and(|peer| peer.id == id) {
             return Some(likely_index);

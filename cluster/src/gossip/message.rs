@@ -1,4 +1,5 @@
-//! Gossip messages and their encoding.
+//! Gossip messages and their encoding. A message carries [`Digest`]s, which summarize what the sender knows
+//! about each member, and [`Delta`]s, which contain the state that the receiver lacks.
 //!
 //! ```text
 //! step: u8 = 1 SYN | 2 ACK | 3 ACK2
@@ -22,7 +23,7 @@ use crate::node::NodeId;
 use crate::wire::{Malformed, Reader, put_count, put_varint, varint_bytes};
 
 /// Maximum size of a message, regardless of the cluster size. A digest takes 13 to 15 bytes in a large
-/// cluster, so about 2,300 members fit in a SYN.
+/// cluster, so the digests of about 2,300 members fit in a SYN.
 pub const MESSAGE_BYTES_MAX: usize = 32 * 1_024;
 /// Maximum total size of the digests in an ACK. The rest of the message is reserved for entries.
 const ACK_DIGESTS_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 4 * 3;
@@ -41,8 +42,9 @@ pub(super) const DIGEST_BYTES_MAX: usize = 40;
 pub enum GossipStep {
     /// Starts an exchange with the sender's digests.
     Syn,
-    /// The reply: the entries that the initiator lacks, and the responder's digests of the members for which
-    /// it has a newer heartbeat than the initiator, or older entries.
+    /// The reply. It contains the entries that the initiator lacks. It also contains the responder's digest
+    /// of each member for which the responder has a newer heartbeat than the initiator, or needs newer
+    /// entries.
     Ack,
     /// The final step: the entries that the responder lacks.
     Ack2,
@@ -62,9 +64,9 @@ pub struct Digest {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delta {
     pub id: NodeId,
-    /// The incarnation that published the entries.
+    /// The incarnation in which the member published the entries.
     pub incarnation: u64,
-    /// The delta contains all entries above this version that the sender has.
+    /// Of the member's entries that the sender has, the delta contains all whose version is higher than this.
     pub after_version: u64,
     /// The entries, sorted by kind.
     pub entries: Arc<[GossipEntry]>,
@@ -76,7 +78,7 @@ pub struct GossipMessage {
     pub step: GossipStep,
     /// The fingerprint of the sender's topology.
     pub topology: TopologyFingerprint,
-    /// The sender's digests, starting with its own.
+    /// The sender's digests of members. The first one describes the sender itself.
     pub digests: Vec<Digest>,
     /// The entries that the receiver lacks.
     pub deltas: Vec<Delta>,

@@ -14,25 +14,26 @@
 //! 3. ACK2: the entries that the responder lacks.
 //!
 //! This is Scuttlebutt reconciliation (van Renesse et al., LADIS 2008) with the steps of Cassandra's
-//! `Gossiper`. Both of those treat a heartbeat as a versioned entry, whereas Gyre puts it in the digest. In a
-//! quiet cluster only heartbeats change, and nearly all of them change between two exchanges. As part of the
-//! digest, a heartbeat is transferred in one step instead of two.
+//! `Gossiper`. Both of those treat a heartbeat as a versioned entry, whereas Gyre puts it in the digest. The
+//! reason is that in a quiet cluster only heartbeats change, and nearly all of them change between two
+//! exchanges. A heartbeat in the digest is transferred in one step, whereas an entry takes two: one for the
+//! digest, and one for the entry.
 //!
 //! # Large clusters
-//! A message is at most [`MESSAGE_BYTES_MAX`] long. If the members do not all fit, successive SYNs carry
-//! successive pages of the member list, round-robin. Each exchange then reconciles part of the membership, so
-//! with five pages, for example, a member's heartbeat is included in every fifth SYN.
+//! A message is at most [`MESSAGE_BYTES_MAX`] long. If the digests of all members do not fit, the member list
+//! is split into *pages*, and each SYN carries the next page, round-robin. Each exchange then reconciles part
+//! of the membership, so with five pages, for example, a member's heartbeat is included in every fifth SYN.
 //!
-//! *Urgent* updates, such as a member's restart or a change of its status, address, rack, weight or build, do
-//! not wait until the page with that member is sent. For [`PIGGYBACK_ROUNDS`] rounds after learning of such
-//! an update, a node piggybacks the member's digest on every SYN.
+//! *Urgent* updates, such as a member's restart or a change of its status, address, rack, weight or Gyre
+//! version, do not wait until the page with that member is sent. For [`PIGGYBACK_ROUNDS`] rounds after
+//! learning of such an update, a node piggybacks the member's digest on every SYN.
 //!
 //! # Failure detection
 //! Each node runs its own phi accrual failure detector on heartbeat arrivals ([`phi`]), and does not gossip
 //! which members it considers down. A member is marked up on the first new heartbeat received from it
 //! directly, or on the second one relayed by other nodes: see `Peer::record_heartbeat`. After this process
 //! has been paused, failure detection is suspended for [`PAUSE_INTERVALS`] intervals, and each peer's silence
-//! is measured from the end of the pause.
+//! is measured from the end of the pause, because a paused process cannot receive heartbeats.
 //!
 //! # The topology
 //! The topology determines which nodes gossip and whose state is gossiped. Nodes that it does not list are
@@ -69,8 +70,8 @@ use crate::topology::Topology;
 /// A gap of more than this many intervals between ticks indicates a local process pause. Failure detection is
 /// then suspended for this many intervals: 5 s by default, as in Cassandra.
 pub const PAUSE_INTERVALS: u64 = 5;
-/// Entries that change often, such as the load and the age of the oldest hint, are published *lazily*: only
-/// once in this many intervals.
+/// Entries that change often, such as the load (the number of clients) and the age of the oldest hint, are
+/// published *lazily*: only once in this many intervals.
 pub const LAZY_PUBLISH_INTERVALS: u64 = 60;
 /// Number of rounds for which an urgent update is piggybacked on every SYN.
 pub const PIGGYBACK_ROUNDS: u64 = 20;
@@ -109,8 +110,8 @@ pub struct Gossip {
 }
 
 impl Gossip {
-    /// Starts gossip at `now`, when a node starts or joins the cluster of `topology`. The first round is due
-    /// immediately.
+    /// Starts gossip at `now` among the members of `topology`. Call this when the node starts or joins a
+    /// cluster. The first round is due immediately.
     pub fn new(options: GossipOptions, topology: &Topology, now: MonoMicros) -> Gossip {
         let mut own = Peer::new(options.id);
         own.heartbeat.incarnation = options.incarnation;
@@ -134,8 +135,8 @@ impl Gossip {
         gossip
     }
 
-    /// Switches to the members of `topology`, excluding those that have left. The state of any node that is
-    /// no longer a member is dropped without a [`GossipEffect::Down`].
+    /// Replaces the member list with the members of `topology`, excluding those that have left the cluster.
+    /// The state of any node that is no longer a member is dropped without a [`GossipEffect::Down`].
     pub fn set_topology(&mut self, now: MonoMicros, topology: &Topology) {
         self.topology = TopologyFingerprint::of(topology);
         self.members.sync_with(topology);
@@ -162,7 +163,8 @@ impl Gossip {
         }
     }
 
-    /// Updates this node's published state. [`NodeState::topology`] is ignored.
+    /// Updates this node's published state. The field [`NodeState::topology`] is ignored, because it is set
+    /// by [`Gossip::set_topology`].
     ///
     /// The load and the age of the oldest hint are published lazily, every [`LAZY_PUBLISH_INTERVALS`]
     /// intervals, as are a few other values that change often. All other changes are published immediately.
@@ -239,8 +241,8 @@ impl Gossip {
         }
     }
 
-    /// Records direct evidence that `peer` is alive, such as a frame from it. Resets its phi, but does not
-    /// mark it up.
+    /// Records direct evidence that `peer` is alive, such as a frame from it. Resets the peer's suspicion
+    /// level (phi) to 0, but does not mark the peer up.
     pub fn record_contact(&mut self, peer: NodeId, now: MonoMicros) {
         if let Some(peer) = self.members.find(0, peer).and_then(|index| self.members.get_mut(index)) {
             peer.record_contact(now);
@@ -264,7 +266,8 @@ impl Gossip {
         self.members.get(self.members.find(0, peer)?)?.phi(self.detector_time(now), &self.settings)
     }
 
-    /// This node's view of `peer`. For this node itself, the state that it publishes.
+    /// This node's view of `peer`. If `peer` is this node itself, the view contains the state that this node
+    /// has published.
     pub fn peer(&self, peer: NodeId, now: MonoMicros) -> Option<PeerView> {
         let peer = self.members.get(self.members.find(0, peer)?)?;
         Some(peer.view(self.detector_time(now), &self.settings))
@@ -293,7 +296,8 @@ impl Gossip {
         }
     }
 
-    /// Publishes the changes to this node's state that are due.
+    /// Publishes the changes to this node's state. Changes to lazily published entries are held back until
+    /// [`LAZY_PUBLISH_INTERVALS`] intervals have passed since those entries were last published.
     fn publish(&mut self, now: MonoMicros) {
         self.node_state.topology = self.topology;
         let is_due = now.micros_since(self.published_at) >= self.intervals_us(LAZY_PUBLISH_INTERVALS);
@@ -346,8 +350,8 @@ impl Gossip {
         targets
     }
 
-    /// Builds a SYN with the digests of this node, the members with piggybacked updates, and the next page of
-    /// members.
+    /// Builds a SYN. It contains this node's own digest, the digests of the members with piggybacked updates,
+    /// and the digests of the next page of members.
     fn build_syn(&mut self) -> GossipMessage {
         let mut builder = MessageBuilder::new(GossipStep::Syn, self.topology, self.members.len());
         let (members, own) = (&self.members, self.members.own_index());
@@ -414,7 +418,7 @@ impl Gossip {
                 let after = if ours.0 == theirs.0 { digest.version } else { 0 };
                 differences.deltas_to_send.push((index, after));
             }
-            // A reply always includes this node's own digest.
+            // This node's own digest need not be added here, because every reply includes it.
             if index != own && (peer.heartbeat > digest.heartbeat || ours < theirs) {
                 differences.digests_to_send.push(index);
             }

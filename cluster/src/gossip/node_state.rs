@@ -11,8 +11,9 @@ use crate::topology::{Endpoint, LABEL_BYTES_MAX, Topology};
 use crate::transition::TransitionProgress;
 use crate::wire::{Malformed, Reader, put_count, put_option, put_text};
 
-/// Entry kinds. The numbers are never reused. A node always publishes an entry of each kind listed here, and
-/// relays other nodes' entries even if it does not know their kind.
+/// Entry kinds. The numbers are never reused. A node always publishes an entry of each kind listed here. It
+/// relays the entries of other nodes even if their kind is not listed, as happens when those nodes run a
+/// newer version of Gyre.
 mod kind {
     pub(super) const IS_STOPPING: u8 = 1;
     pub(super) const CLIENT_ADDR: u8 = 2;
@@ -37,8 +38,8 @@ pub enum StoreHealth {
     /// The store accepts writes.
     #[default]
     Healthy,
-    /// The disk is full. The store serves reads and accepts deletions, but rejects writes of values, which
-    /// are sent to fallbacks instead.
+    /// The disk is full. The store serves reads and accepts deletions, but rejects other writes. Coordinators
+    /// send those writes to fallbacks instead.
     Full,
     /// The disk has failed, and the store serves neither reads nor writes. Peers mark the node down
     /// immediately.
@@ -62,7 +63,7 @@ impl StoreHealth {
 pub struct TopologyFingerprint {
     /// The epoch of the topology's [plan](crate::topology::Plan), which assigns the slots to nodes.
     pub epoch: u64,
-    /// [`Topology::digest`].
+    /// A hash of the topology ([`Topology::digest`]).
     pub digest: u64,
 }
 
@@ -84,9 +85,9 @@ pub struct NodeState {
     /// Whether the node may have lost data. It then serves no replica reads for the affected slots until
     /// anti-entropy has completed.
     pub is_incomplete: bool,
-    /// The address for Redis clients.
+    /// The address to which Redis clients connect.
     pub client_addr: Endpoint,
-    /// The address for peers.
+    /// The address to which other nodes connect.
     pub peer_addr: Endpoint,
     /// The node's failure domain.
     pub rack: Option<String>,
@@ -104,12 +105,14 @@ pub struct NodeState {
     pub oldest_hint: Option<UnixMillis>,
     /// The peers for which the node holds hints.
     pub hint_targets: HintTargetSet,
-    /// A lower bound on the timestamps of the rows that the node holds for other nodes, with or without a
-    /// hint, or `None` if the bound is not known yet. Tombstone GC does not advance past this bound
+    /// A lower bound on the timestamps of the rows that the node has yet to hand off to other nodes, whether
+    /// or not it has hints for those rows. `None` if the bound is not known yet. Tombstone GC does not
+    /// advance past this bound, because such a row could otherwise bring back a deleted key
     /// ([`crate::tombstone_gc::retention`]). Published lazily.
     pub retention_floor: Option<Hlc>,
-    /// The members that the node votes to expire, because it has seen them down for longer than
-    /// `tombstone-grace` ([`crate::tombstone_gc::member_expiry`]), at most [`VOTES_MAX`].
+    /// The node's votes to declare members expired ([`crate::tombstone_gc::member_expiry`]). It casts a vote
+    /// for each member that it has considered down for longer than `tombstone-grace`, up to [`VOTES_MAX`]
+    /// votes.
     pub expiry_votes: Vec<ExpiryVote>,
     /// The node's progress in the current ring transition.
     pub progress: TransitionProgress,
@@ -213,7 +216,7 @@ pub(super) fn is_stopping(entries: &GossipEntries) -> bool {
     entries.value(kind::IS_STOPPING) == Some(&[1])
 }
 
-/// The node's announced store health, or healthy if none has arrived.
+/// The store health that the node has announced, or `Healthy` if that entry has not arrived.
 pub(super) fn store_health(entries: &GossipEntries) -> StoreHealth {
     entries
         .value(kind::STORE)
@@ -226,8 +229,8 @@ pub(super) fn hint_targets(entries: &GossipEntries) -> Option<HintTargetSet> {
     HintTargetSet::decode(&mut Reader::new(entries.value(kind::HINT_TARGETS)?)).ok()
 }
 
-/// Whether a change can wait for the next periodic publication, because it is frequent and triggers no
-/// action. `old` is the last published value.
+/// Whether the change of an entry from `old`, its last published value, to `new` can wait for the next
+/// periodic publication. This is true of changes that are frequent and to which other nodes need not react.
 pub(super) fn is_lazy(kind: u8, old: &[u8], new: &[u8]) -> bool {
     match kind {
         kind::LOAD | kind::RETENTION_FLOOR => true,
@@ -307,8 +310,10 @@ fn read_expiry_votes(reader: &mut Reader<'_>) -> Result<Vec<ExpiryVote>, Malform
     })
 }
 
-/// Offset of the detailed counters in a progress entry. The fields before this offset are published as soon
-/// as they change: the percentage, and the fields that other nodes wait for (completion, epoch and fence).
+/// Byte offset of the counters (units of work, seconds and bytes) in an encoded [`TransitionProgress`].
+/// Changes to the counters are published lazily. The fields before this offset are published as soon as they
+/// change: the percentage, and the fields that other nodes wait for (the completion flag, `epoch` and
+/// `fence`).
 const PROGRESS_COUNTERS_OFFSET: usize = 18;
 
 fn read_progress(reader: &mut Reader<'_>) -> Result<TransitionProgress, Malformed> {

@@ -10,7 +10,8 @@ use super::phi::ArrivalWindow;
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
-/// A heartbeat, which a node advances once per gossip round. Later heartbeats compare as greater.
+/// A heartbeat, which a node advances once per gossip round. Heartbeats are ordered by incarnation and then
+/// by counter, so a later one is greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Heartbeat {
     pub incarnation: u64,
@@ -26,11 +27,11 @@ pub(super) struct DetectorTime {
     pub(super) resumed_at: MonoMicros,
 }
 
-/// The gossip state of one member.
+/// The gossip state of one member. Despite the name, the local node also keeps its own state in a `Peer`.
 #[derive(Clone, Debug)]
 pub(super) struct Peer {
     pub(super) id: NodeId,
-    /// The default value until a heartbeat has arrived.
+    /// The member's latest heartbeat, or the default value if none has arrived.
     pub(super) heartbeat: Heartbeat,
     /// The entries that the member has published in the incarnation that `heartbeat` names.
     pub(super) entries: GossipEntries,
@@ -89,7 +90,8 @@ impl Peer {
             self.entries = GossipEntries::default();
             self.arrivals = ArrivalWindow::new(time.now, settings.interval_ms);
         } else if heartbeat > self.heartbeat {
-            // An interval that overlaps a local pause or the member's downtime is not a valid sample.
+            // The gap since the previous heartbeat is not a valid sample for the failure detector if, during
+            // that gap, this process was paused or the member was down.
             let is_sample = self.liveness == Liveness::Up && self.arrivals.arrived_at() >= time.resumed_at;
             self.arrivals.record_heartbeat(time.now, settings.interval_ms, is_sample);
         } else {
@@ -112,8 +114,9 @@ impl Peer {
 
     /// Merges the entries in `delta`. Returns whether they contain an [urgent](node_state::is_urgent) update.
     pub(super) fn apply_delta(&mut self, delta: &Delta) -> bool {
-        // Ignore a delta that starts after a version that this node has not reached, because the versions in
-        // between would then count as known. The next exchange transfers all missing entries.
+        // Ignore the delta if it omits entries that this node lacks. Applying it would raise this node's
+        // version past those entries, so they would never be sent. The next exchange transfers all missing
+        // entries.
         let is_contiguous =
             delta.incarnation == self.heartbeat.incarnation && delta.after_version <= self.entries.version();
         is_contiguous && self.entries.merge(&delta.entries)
@@ -146,7 +149,8 @@ impl Peer {
         Some(hint_targets)
     }
 
-    /// Marks the member down if it is up and has announced that it is out of service.
+    /// Marks the member down if it is up and has announced that it is out of service (it is shutting down, or
+    /// its store has failed). Returns the cause if the member was marked down.
     pub(super) fn poll_out_of_service(&mut self) -> Option<DownCause> {
         let cause = self.out_of_service_cause().filter(|_| self.liveness == Liveness::Up)?;
         self.liveness = Liveness::Down;

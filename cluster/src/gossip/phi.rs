@@ -14,12 +14,12 @@
 //!
 //! - The window holds the last 50 to 100 gaps instead of the last 1,000. It has two halves, and the older is
 //!   dropped when the newer is full. Each half stores only the count and sum of its gaps. With 10,000 peers,
-//!   that takes far less memory than a ring buffer per peer.
+//!   that takes far less memory than storing every gap in a ring buffer for each peer.
 //! - Gaps are capped at [`GAP_INTERVALS_MAX`] gossip intervals. Cassandra discards gaps of more than two
-//!   intervals, which underestimates the mean wherever heartbeats are regularly slower than that: on lossy
-//!   networks and in large clusters.
+//!   intervals, and therefore underestimates the mean wherever such gaps are common: on lossy networks and in
+//!   large clusters.
 //! - The mean is at least one gossip interval. Heartbeats are not generated faster than that, so a smaller
-//!   mean would only mean that the network has delivered heartbeats in bursts.
+//!   mean would only indicate that the network has delivered heartbeats in bursts.
 //! - Gaps caused by a *local pause* (a pause of this node's process) or by the peer's downtime are not
 //!   recorded.
 //! - If a local pause has ended since the peer's last sign of life, silence is measured from the end of that
@@ -39,7 +39,7 @@ pub const FIRST_GAP_INTERVALS: u64 = 2;
 /// The cap on a recorded gap, in gossip intervals.
 pub const GAP_INTERVALS_MAX: u64 = 10;
 
-/// The arrival window of one peer's heartbeats.
+/// The recent gaps between one peer's heartbeats, and the time of the peer's last sign of life.
 #[derive(Clone, Copy, Debug)]
 pub struct ArrivalWindow {
     /// When the last heartbeat arrived.
@@ -55,8 +55,8 @@ pub struct ArrivalWindow {
 struct HalfWindow {
     /// Number of gaps, at most [`HALF_WINDOW_GAPS`].
     gaps: u16,
-    /// Sum of the gaps, in milliseconds. It cannot overflow: the worst case is [`HALF_WINDOW_GAPS`] gaps of
-    /// ten minutes each.
+    /// Sum of the gaps, in milliseconds. It cannot overflow: there are at most [`HALF_WINDOW_GAPS`] gaps, and
+    /// even at the longest gossip interval a gap is capped at ten minutes.
     sum_ms: u32,
 }
 
@@ -92,7 +92,7 @@ impl ArrivalWindow {
         self.arrived_at
     }
 
-    /// The mean of the last 50 to 100 gaps, in milliseconds, and at least `interval_ms`.
+    /// The mean of the last 50 to 100 gaps in milliseconds, or `interval_ms` if that is greater.
     pub fn mean_ms(&self, interval_ms: u64) -> f64 {
         let gaps = f64::from(self.older.gaps) + f64::from(self.newer.gaps);
         let sum = f64::from(self.older.sum_ms) + f64::from(self.newer.sum_ms);
@@ -129,7 +129,7 @@ mod tests {
         (a - b).abs() < 1e-3
     }
 
-    /// A window with the gaps `gaps_ms`, and the time of the last heartbeat.
+    /// Returns a window that has recorded the gaps `gaps_ms`, together with the time of the last heartbeat.
     fn with_gaps(gaps_ms: impl IntoIterator<Item = u64>) -> (ArrivalWindow, MonoMicros) {
         let mut now = START;
         let mut arrivals = ArrivalWindow::new(now, 1_000);
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn unsampled_gaps_do_not_change_the_mean() {
+    fn a_gap_that_is_not_recorded_as_a_sample_does_not_change_the_mean() {
         let (mut arrivals, last) = with_gaps([1_000; 100]);
         let returned_at = last.plus_millis(300_000);
         arrivals.record_heartbeat(returned_at, 1_000, false);

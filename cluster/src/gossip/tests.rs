@@ -1,4 +1,6 @@
-//! Step-by-step gossip tests on a few nodes, with messages delivered explicitly.
+//! Step-by-step gossip tests on a few nodes, with messages delivered explicitly. Node IDs start at 1, so
+//! `nodes[0]` is node 1. An exchange between two nodes consists of the messages SYN, ACK and, if needed,
+//! ACK2.
 
 mod large;
 mod properties;
@@ -63,7 +65,7 @@ fn node(raw_id: u64, incarnation: u64, topology: &Topology, now: MonoMicros) -> 
     Gossip::new(options, topology, now)
 }
 
-/// Nodes 1 to `count` of one cluster. Node 1 is at index 0.
+/// Creates a cluster of nodes with the IDs 1 to `count`. Node 1 is at index 0.
 fn nodes(count: u64) -> Vec<Gossip> {
     let topology = topology(1..=count);
     (1..=count).map(|raw_id| node(raw_id, 1, &topology, START)).collect()
@@ -77,7 +79,8 @@ fn at(ms: u64) -> MonoMicros {
     START.plus_millis(ms)
 }
 
-/// Ticks `nodes[from]`, and returns its messages and its other effects.
+/// Calls [`Gossip::tick`] on `nodes[from]`, and returns the messages that the node sends and its other
+/// effects.
 fn tick(
     nodes: &mut [Gossip],
     from: usize,
@@ -156,8 +159,8 @@ fn send_heartbeats(
     effects
 }
 
-/// Ticks `gossip` once per second until `until_ms`, without delivering any messages. Returns the effects
-/// other than messages, with their times.
+/// Calls [`Gossip::tick`] once per second from `from_ms` until `until_ms`, without delivering any messages.
+/// Returns the effects other than messages, with their times.
 fn tick_in_isolation(gossip: &mut Gossip, from_ms: u64, until_ms: u64) -> Vec<(u64, GossipEffect)> {
     let mut timed_effects = Vec::new();
     for ms in (from_ms..=until_ms).step_by(1_000) {
@@ -196,7 +199,7 @@ fn an_exchange_without_changes_has_no_third_step_and_no_entries() {
     let (ack, _) = deliver(&mut nodes[1], id(1), &syn, at(10));
     let ack = ack.unwrap();
     assert!(ack.deltas.is_empty());
-    assert_eq!(ack.digests.len(), 1, "only the responder's own digest: {ack:?}");
+    assert_eq!(ack.digests.len(), 1, "the ACK has only the responder's own digest: {ack:?}");
     assert_eq!(deliver(&mut nodes[0], id(2), &ack, at(20)).0, None);
 }
 
@@ -215,7 +218,7 @@ fn only_the_changed_entry_is_sent() {
 }
 
 #[test]
-fn load_is_published_lazily_and_a_first_hint_immediately() {
+fn a_load_change_is_published_with_a_delay_but_the_first_hint_is_published_immediately() {
     let mut nodes = nodes(1);
     let version = |gossip: &Gossip| gossip.members.own().entries.version();
     let before = version(&nodes[0]);
@@ -280,7 +283,7 @@ fn a_second_relayed_heartbeat_marks_a_node_up() {
 }
 
 #[test]
-fn a_first_relayed_heartbeat_is_forgotten_after_a_long_silence() {
+fn two_relayed_heartbeats_separated_by_a_long_silence_do_not_mark_a_node_up() {
     let mut nodes = nodes(3);
     send_heartbeats(&mut nodes, 2, 1, 0, 5_000);
     exchange(&mut nodes, 1, 0, at(5_000));
@@ -304,19 +307,19 @@ fn direct_contact_resets_phi_but_does_not_mark_a_peer_up() {
 }
 
 #[test]
-fn after_a_local_pause_no_peer_is_marked_down_early() {
+fn a_pause_of_the_local_process_does_not_count_as_silence_of_a_peer() {
     let mut nodes = nodes(2);
     send_heartbeats(&mut nodes, 1, 0, 0, 120_000);
     assert_eq!(tick_in_isolation(&mut nodes[0], 180_000, 198_000), []);
     let down_effects = tick_in_isolation(&mut nodes[0], 199_000, 220_000);
     assert!(
         matches!(down_effects[..], [(199_000, GossipEffect::Down { .. })]),
-        "measured from the end of the pause: {down_effects:?}"
+        "silence is measured from the end of the pause: {down_effects:?}"
     );
 }
 
 #[test]
-fn a_local_pause_suspends_detection_even_at_a_low_threshold() {
+fn a_pause_of_the_local_process_suspends_failure_detection_even_at_a_low_phi_threshold() {
     let mut nodes = nodes(2);
     nodes[0].set_settings(GossipSettings { phi_threshold: 0.5, ..GossipSettings::default() });
     send_heartbeats(&mut nodes, 1, 0, 0, 20_000);
@@ -325,7 +328,7 @@ fn a_local_pause_suspends_detection_even_at_a_low_threshold() {
 }
 
 #[test]
-fn a_pause_is_detected_when_a_message_arrives_before_the_tick() {
+fn a_pause_of_the_local_process_is_detected_even_if_a_message_arrives_before_the_next_tick() {
     let mut nodes = nodes(2);
     send_heartbeats(&mut nodes, 1, 0, 0, 120_000);
     nodes[1].tick(at(180_000), &mut Vec::new());
@@ -397,7 +400,7 @@ fn a_node_that_announces_shutdown_is_down_until_it_restarts() {
 }
 
 #[test]
-fn an_announcement_does_not_wait_for_a_round() {
+fn an_announcement_is_sent_without_waiting_for_the_next_gossip_round() {
     for (node_state, cause) in [
         (NodeState { is_stopping: true, ..node_state(2) }, DownCause::Stopping),
         (NodeState { store: StoreHealth::Failed, ..node_state(2) }, DownCause::StoreFailed),
@@ -445,7 +448,7 @@ fn the_topology_is_sent_to_peers_whose_topology_differs_and_is_not_newer() {
     let (node_1_effects, peer_effects) = exchange(&mut nodes, 0, 1, START);
     assert!(node_1_effects.contains(&GossipEffect::SendTopology { to: id(2) }));
     assert!(!peer_effects.iter().any(|effect| matches!(effect, GossipEffect::SendTopology { .. })));
-    // In one round, the topology is sent to at most three peers, and at most once to each.
+    // In each gossip round, the topology is sent to at most three peers, and at most once to each.
     for peer in 1..6 {
         exchange(&mut nodes, peer, 0, START);
         exchange(&mut nodes, peer, 0, START);
@@ -465,7 +468,7 @@ fn the_topology_is_sent_to_peers_whose_topology_differs_and_is_not_newer() {
 }
 
 #[test]
-fn different_topologies_of_one_epoch_are_sent_both_ways() {
+fn nodes_with_different_topologies_of_the_same_epoch_send_them_to_each_other() {
     let mut nodes = nodes(2);
     let mut other = topology(1..=2);
     other.raise_flush_version(0, gyre_storage::Version { hlc: gyre_storage::Hlc(1), node: 1 });
@@ -476,15 +479,16 @@ fn different_topologies_of_one_epoch_are_sent_both_ways() {
 }
 
 #[test]
-fn a_process_that_raises_its_incarnation_is_accepted_again() {
+fn a_process_is_accepted_again_once_it_raises_its_incarnation_above_that_of_a_duplicate() {
     let topology = topology(1..=2);
     let mut nodes = vec![node(1, 1, &topology, START), node(2, 1, &topology, START)];
+    // A duplicate of node 1, a process with the same ID and a higher incarnation, contacts node 2 first.
     let mut duplicates = vec![node(1, 5, &topology, START), nodes[1].clone()];
     exchange(&mut duplicates, 0, 1, START);
     nodes[1] = duplicates.remove(1);
     let known_incarnation = |nodes: &[Gossip]| nodes[1].peer(id(1), START).unwrap().heartbeat.incarnation;
     exchange(&mut nodes, 0, 1, START);
-    assert_eq!(known_incarnation(&nodes), 5, "the other process had a higher incarnation");
+    assert_eq!(known_incarnation(&nodes), 5, "node 2 still has the duplicate's higher incarnation");
     nodes[0].set_incarnation(7);
     nodes[0].set_incarnation(2);
     tick(&mut nodes, 0, at(1_000));
@@ -512,7 +516,7 @@ fn non_members_are_ignored_and_departed_members_are_dropped() {
     nodes[1].set_topology(START, &after_departure);
     assert_eq!(nodes[1].peer(id(1), START), None);
     nodes[0].set_topology(START, &topology([3]));
-    assert_eq!(nodes[0].liveness(id(1)), Liveness::Up, "a node never leaves its own list");
+    assert_eq!(nodes[0].liveness(id(1)), Liveness::Up, "a node stays in its own member list");
 }
 
 #[test]

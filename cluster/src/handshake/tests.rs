@@ -1,4 +1,5 @@
-//! Handshake tests: peers of one cluster connect, and all others are rejected with a specific error.
+//! Handshake tests: nodes of the same cluster can connect to each other, and every other connection is
+//! rejected with a specific error.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -21,7 +22,7 @@ fn secret(text: &str) -> ClusterSecret {
     ClusterSecret(text.as_bytes().to_vec())
 }
 
-/// The incarnation of `node` that its peer claims to have seen last.
+/// An arbitrary number that, in these tests, the other side reports as the last known incarnation of `node`.
 fn known_incarnation(node: NodeId) -> u64 {
     node.0 * 7
 }
@@ -73,8 +74,8 @@ fn run_with(
             dialer_outcome = step(&mut dialer_side, &mut to_dialer, &mut dialer_inbox, &mut to_acceptor);
         }
     }
-    // A side that is still waiting for a message would see a real connection close. Report that as
-    // `Malformed`.
+    // If one side gives up without replying, the other is left waiting. On a real network, the waiting side
+    // would see the connection close. Here, its outcome is reported as `Malformed`.
     (
         dialer_outcome.unwrap_or(Err(HandshakeError::Malformed)),
         acceptor_outcome.unwrap_or(Err(HandshakeError::Malformed)),
@@ -148,7 +149,7 @@ fn the_alternate_secret_is_accepted_unless_it_is_empty() {
 }
 
 #[test]
-fn both_sides_learn_why_they_cannot_be_peers() {
+fn both_sides_report_the_reason_for_an_incompatibility() {
     let assert_rejected = |other: NodeIdentity,
                            ours: NodeIdentity,
                            dialer_error: HandshakeError,
@@ -183,7 +184,7 @@ fn both_sides_learn_why_they_cannot_be_peers() {
 }
 
 #[test]
-fn the_newer_of_two_processes_with_one_id_exits_whichever_dials() {
+fn the_newer_of_two_processes_with_the_same_id_must_exit_no_matter_which_one_dials() {
     let (older, newer) = (identity(1), NodeIdentity { instance: 99, uptime_ms: 10, ..identity(1) });
     let (in_use, duplicate) =
         (HandshakeError::IdInUse { id: NodeId(1) }, HandshakeError::DuplicateProcess { id: NodeId(1) });
@@ -214,14 +215,15 @@ fn a_rejected_dialer_learns_that_its_id_is_in_use() {
 fn a_client_port_is_recognized_by_its_error_reply() {
     let mut hello = Vec::new();
     let mut dialer = Handshake::dial(&identity(1), 0, &secret("s"), [3; 32], &mut hello);
-    // On a client port, Redis and Gyre reply as soon as a line is complete, so HELLO must begin with one.
+    // On a client port, Redis and Gyre reply as soon as a line is complete, so HELLO must begin with a
+    // complete line.
     assert!(hello.starts_with(b"GYRE\n"));
     let response = dialer.receive(b"-ERR unknown command", &known_incarnation, &mut Vec::new());
     assert_eq!(response, Err(HandshakeError::ClientPort));
 }
 
 #[test]
-fn a_proof_cannot_be_reflected() {
+fn a_proof_that_is_sent_back_to_its_sender_is_rejected() {
     // An attacker without the secret replies with the victim's own proof.
     let (victim, shared_secret) = (identity(1), secret("s"));
     let (mut hello, mut proof, mut out) = (Vec::new(), Vec::new(), Vec::new());
@@ -273,10 +275,11 @@ fn other_protocols_are_rejected_at_the_first_mismatching_byte() {
 }
 
 #[test]
-fn the_longest_message_fits_the_bound() {
+fn the_longest_handshake_message_is_within_the_size_limit() {
     let long = NodeIdentity { cluster_name: "x".repeat(CLUSTER_NAME_BYTES_MAX), ..identity(1) };
     let mut out = Vec::new();
     let _ = Handshake::dial(&long, 0, &ClusterSecret::default(), [0; 32], &mut out);
+    // The longest message is CHALLENGE, which has 10 more bytes than the HELLO in `out`.
     assert!(out.len() + 10 <= HANDSHAKE_BYTES_MAX);
 }
 

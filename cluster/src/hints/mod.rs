@@ -8,11 +8,11 @@
 //! If this node was only a fallback for the key, its copy of the rows is then deleted too.
 //!
 //! If a replica has not acknowledged a write by the timeout, the write's coordinator asks a node that has the
-//! row to store a hint for that replica. A fallback must still have the row when such a late request arrives,
-//! or the new hint would refer to nothing. It therefore replays a hint only after the hint has *settled*,
-//! that is, has existed for so long that no such request can still arrive. A hint's age is derived from its
-//! sequence number, not from its timestamp: this node notes periodically which sequence number the store has
-//! reached.
+//! row to store a hint for that replica. If that node is a fallback, it must not have deleted the row by the
+//! time this request arrives, or the new hint would refer to nothing. A fallback therefore replays a hint
+//! only after the hint has *settled*, that is, has existed for so long that no such request can still arrive.
+//! A hint's age is not derived from its timestamp. Instead, the store numbers hints in sequence, and this
+//! node periodically notes which sequence number the store has reached, and when.
 //!
 //! Hints are replayed to all targets concurrently, with a bounded number of records in flight to each. A
 //! token bucket limits the combined rate, so that the load on this node, the targets and the network is
@@ -42,11 +42,11 @@ use crate::ring::Ring;
 use crate::time::{MonoMicros, Now};
 use target::Target;
 
-/// Default replay rate in keys per second, which limits both what one node sends to all targets and what one
-/// target receives from all nodes. In a benchmark with five nodes on two cores, replaying 8,000 keys per
-/// second to one of them reduced client throughput by a quarter, so the default should reduce it by about a
-/// sixteenth. If 500 distinct keys per second are written during a three-hour outage, their replay takes 45
-/// minutes.
+/// Default replay rate, in keys per second. It limits both the total that one node sends to all targets and
+/// the total that one target receives from all nodes. In a benchmark with five nodes on two cores, replaying
+/// 8,000 keys per second to one of them reduced client throughput by a quarter, so the default rate, which is
+/// four times lower, should reduce throughput by about 6%. If 500 distinct keys per second are written during
+/// a three-hour outage, replaying them at the default rate takes 45 minutes.
 pub const REPLAY_RATE_DEFAULT: u32 = 2_000;
 /// Default hint window: how long a node may be down before hints are no longer stored for it.
 pub const HINT_WINDOW_DEFAULT: Duration = Duration::from_secs(3 * 3600);
@@ -62,7 +62,7 @@ const EXPIRY_STEP_HINTS: usize = 1_000;
 /// Default delay before a node replays the rows that it holds as a fallback: twice the default request
 /// timeout.
 pub const SETTLE_DELAY_DEFAULT: Duration = Duration::from_secs(10);
-/// How often the hint sequence number is sampled during that delay.
+/// How many times the store's hint sequence number is sampled during one [`ReplayConfig::settle_delay`].
 const SETTLE_SAMPLES: u32 = 8;
 /// Minimum pause between expiry passes.
 const EXPIRY_PAUSE: Duration = Duration::from_secs(30);
@@ -70,8 +70,8 @@ const EXPIRY_PAUSE: Duration = Duration::from_secs(30);
 const STEP_INTERVAL_BUSY: Duration = Duration::from_millis(20);
 /// The interval between steps at all other times.
 const STEP_INTERVAL_IDLE: Duration = Duration::from_millis(500);
-/// The cost of one key in the token bucket. At a rate of one key per second, the bucket gains one unit per
-/// microsecond.
+/// The number of tokens that replaying one key takes from the token bucket. With this value, a rate of `n`
+/// keys per second adds exactly `n` tokens per microsecond.
 const TOKENS_PER_KEY: u64 = 1_000_000;
 
 /// The settings of hinted handoff.
@@ -81,10 +81,11 @@ pub struct ReplayConfig {
     pub node: NodeId,
     /// The actor ID for this node's counter cells.
     pub actor: u64,
-    /// Maximum keys per second, at least 1. It limits both what this node sends to all targets and what one
-    /// target receives from all nodes.
+    /// Maximum number of keys replayed per second, at least 1. It limits both the total that this node sends
+    /// to all targets and the total that one target receives from all nodes.
     pub rate: u32,
-    /// How long a node may be down before hints are no longer stored for it. Older hints are dropped.
+    /// How long a node may be down before hints are no longer stored for it. Hints that are older than this
+    /// are also deleted.
     pub window: Duration,
     /// Delay before this node replays the rows that it holds as a fallback. It must be at least the time that
     /// a coordinator waits for an unresponsive replica, plus the transit time of the coordinator's request to
@@ -93,7 +94,7 @@ pub struct ReplayConfig {
 }
 
 impl ReplayConfig {
-    /// The default settings for `node`, whose counter cells use `actor`.
+    /// The default settings for the node with the ID `node` and the actor ID `actor`.
     #[must_use]
     pub fn new(node: NodeId, actor: u64) -> ReplayConfig {
         let (rate, window) = (REPLAY_RATE_DEFAULT, HINT_WINDOW_DEFAULT);
@@ -151,11 +152,11 @@ pub enum ReplayEffect {
         /// The node.
         target: NodeId,
     },
-    /// Run a step of a pass that deletes hints that are too old or whose target has left the ring
-    /// ([`Store::expire_hints`](gyre_storage::Store::expire_hints)). Pass the result to
+    /// Run one step of an expiry pass. The pass deletes the hints that are too old, and those whose target
+    /// has left the ring ([`Store::expire_hints`](gyre_storage::Store::expire_hints)). Pass the result to
     /// [`HintedHandoff::on_expiry_step`].
     Expire {
-        /// The position of the pass.
+        /// How far the pass has progressed.
         pass: HintExpiryPass,
         /// Hints older than this are deleted.
         before: Hlc,
@@ -187,13 +188,13 @@ pub struct HintTargetStatus {
     pub failures: u32,
 }
 
-/// Replays the hints of one node. See the [module](self).
+/// Replays the hints of one node. See the [module documentation](self).
 #[derive(Debug)]
 pub struct HintedHandoff {
     config: ReplayConfig,
     ring: Arc<Ring>,
     targets: BTreeMap<NodeId, Target>,
-    /// The target served last, for round-robin.
+    /// The target to which the last key was sent. The round-robin over the targets continues after it.
     last_served: NodeId,
     /// The number of tokens in the bucket that all targets share; one key costs [`TOKENS_PER_KEY`].
     tokens: u64,
@@ -218,8 +219,8 @@ enum ExpiryState {
 }
 
 impl HintedHandoff {
-    /// Creates an empty state. Every node is considered down since `now`, until
-    /// [`peer_up`](HintedHandoff::peer_up).
+    /// Creates the state machine. Every peer counts as down from `now` until
+    /// [`peer_up`](HintedHandoff::peer_up) is called for it.
     #[must_use]
     pub fn new(config: ReplayConfig, ring: Arc<Ring>, now: MonoMicros) -> HintedHandoff {
         HintedHandoff {
@@ -266,7 +267,8 @@ impl HintedHandoff {
         self.targets.entry(node).or_insert_with(|| Target::new(started_at))
     }
 
-    /// Advances replay as far as the rate limit and outstanding results allow. `stats` comes from
+    /// Appends the effects that are due, as far as the rate limit allows. Work that depends on the result of
+    /// an earlier effect is left for a later step. `stats` comes from
     /// [`Store::hint_stats`](gyre_storage::Store::hint_stats).
     pub fn step(&mut self, now: Now, stats: &[HintStats], effects: &mut Vec<ReplayEffect>) {
         self.refill(now.mono);
@@ -294,7 +296,7 @@ impl HintedHandoff {
         if is_busy { STEP_INTERVAL_BUSY } else { STEP_INTERVAL_IDLE }
     }
 
-    /// Handles a page of hints; `None` if the read failed.
+    /// Handles the result of [`ReplayEffect::ReadPage`]. `hints` is `None` if the read failed.
     pub fn on_page(&mut self, now: MonoMicros, target: NodeId, hints: Option<Vec<Hint>>) {
         self.target(target).on_page(now, hints, PAGE_HINTS);
     }
@@ -345,8 +347,8 @@ impl HintedHandoff {
     }
 
     /// Whether this node may delete its copy of `record`. It may if it was only a fallback for the key, and
-    /// has written no counter or sibling cell of the record. The next write to such a cell is computed from
-    /// the local copy.
+    /// has written no counter or sibling cell of the record. If it has written such a cell, it must keep the
+    /// record, because it computes its next write to that cell from the local copy.
     fn may_delete(&self, hint: &Hint, record: &Record) -> bool {
         let (node, actor) = (self.config.node, self.config.actor);
         let is_fallback = !self.ring.members().is_empty() && !self.ring.is_replica(node, hint.key().slot());

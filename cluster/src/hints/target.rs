@@ -26,8 +26,8 @@ const RATE_WINDOW: Duration = Duration::from_secs(1);
 pub(super) struct Target {
     is_up: bool,
     down_since: MonoMicros,
-    /// Whether the target has been down for longer than the hint window, so that no new hints are stored for
-    /// it.
+    /// Whether the target has been down for longer than the *hint window*, the configured time after which no
+    /// new hints are stored for a node that is down.
     is_past_hint_window: bool,
     /// Number of keys for which the store has a hint for this target.
     keys: u64,
@@ -108,7 +108,8 @@ impl Target {
         self.in_flight > 0 || self.is_reading || self.is_deleting || (self.is_up && self.keys > 0)
     }
 
-    /// Marks the target up. This does not reset the backoff, so a flapping link counts as repeated failures.
+    /// Marks the target up. This does not reset the backoff, so the backoff keeps growing if the target's
+    /// link comes up and fails again repeatedly.
     pub(super) fn mark_up(&mut self) {
         self.is_up = true;
     }
@@ -121,7 +122,7 @@ impl Target {
         }
     }
 
-    /// Updates the hint count and the measured rate.
+    /// Records that the store has hints for `keys` keys, and updates the measured replay rate.
     pub(super) fn update_stats(&mut self, now: MonoMicros, keys: u64) {
         self.keys = keys;
         let elapsed = now.micros_since(self.measured_at);
@@ -182,7 +183,8 @@ impl Target {
     pub(super) fn on_page(&mut self, now: MonoMicros, hints: Option<Vec<Hint>>, limit: usize) {
         self.is_reading = false;
         let Some(hints) = hints else { return self.back_off(now) };
-        // Hints inserted behind the cursor in the meantime are found by the next pass over all pages.
+        // A page that is not full is the last one, so reading then starts again at the first page. That next
+        // pass finds any hints that have since been inserted into pages that were already read.
         self.next_page_cursor = hints.last().filter(|_| hints.len() >= limit).cloned();
         if hints.is_empty() && self.page_cursor.is_none() {
             self.paused_until = now + BACKOFF_MIN;
@@ -247,7 +249,8 @@ impl Target {
         self.is_deleting = false;
     }
 
-    /// Backs off after a failure. The page is then read again, without the hints that were acknowledged.
+    /// Backs off after a failure. The current page is then read again. The hints that were acknowledged are
+    /// deleted first, so they are not replayed twice.
     fn back_off(&mut self, now: MonoMicros) {
         let backoff = BACKOFF_MIN.saturating_mul(1 << self.failures.min(10)).min(BACKOFF_MAX);
         // Requests that were in flight together often fail together. Count only the first of those failures.

@@ -1,5 +1,5 @@
-//! Tests of hint replay (the delivery of missed writes) against an in-memory store. The *targets*, the nodes
-//! that missed the writes, reply promptly, reply late or fail.
+//! Tests of hint replay (the delivery of missed writes) against an in-memory store. The nodes that missed the
+//! writes are called *targets*. Each test decides whether a target replies promptly, replies late or fails.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,8 @@ fn ring(nodes: u64) -> Arc<Ring> {
     Arc::new(Ring::build(&(1..=nodes).map(member).collect::<Vec<_>>(), 3))
 }
 
-/// Keys of which node 1 is (or is not) a replica, in a ring of `nodes` nodes.
+/// Generates key names for a ring of `nodes` nodes. If `is_replica` is true, the local node is a replica of
+/// each key. Otherwise it is a replica of none.
 fn keys(nodes: u64, is_replica: bool) -> impl Iterator<Item = String> {
     let ring = ring(nodes);
     (0..)
@@ -172,14 +173,14 @@ fn nothing_is_replayed_to_a_target_that_is_down() {
 }
 
 #[test]
-fn a_hint_stays_until_the_target_has_acknowledged() {
+fn a_hint_is_kept_until_the_target_has_acknowledged_the_record() {
     let mut world = World::new(5);
     world.write("a", 1, &[NodeId(2)]);
     world.handoff.peer_up(NodeId(2));
     world.wait(10);
     world.step();
     world.step();
-    assert_eq!((world.in_flight.len(), world.pending_hints()), (1, 1), "sent once, and the hint remains");
+    assert_eq!((world.in_flight.len(), world.pending_hints()), (1, 1), "the hint is kept during replay");
     world.complete_replay(false);
     world.wait(900);
     world.step();
@@ -201,7 +202,7 @@ fn a_key_is_replayed_again_if_the_target_misses_a_newer_row_during_the_replay() 
     world.wait(10);
     world.step();
     world.step();
-    // The target has the first row, and misses the second before the hint is deleted.
+    // The target acknowledges the first row. Before the hint is deleted, the target misses a second row.
     world.complete_replay(true);
     world.write("a", 2, &[NodeId(2)]);
     world.step();
@@ -264,7 +265,7 @@ fn the_burst_after_an_idle_period_is_limited() {
 }
 
 #[test]
-fn a_failing_target_does_not_block_another() {
+fn a_failing_target_does_not_block_replay_to_another_target() {
     let mut world = World::new(5);
     for n in 0..300 {
         world.write(&format!("key-{n}"), n, &[NodeId(2), NodeId(3)]);
@@ -286,7 +287,7 @@ fn a_failing_target_does_not_block_another() {
 }
 
 #[test]
-fn fallback_rows_are_deleted_after_delivery_and_replica_rows_stay() {
+fn a_fallback_deletes_its_rows_after_delivery_but_a_replica_keeps_them() {
     let mut world = World::new(8);
     let fallback = keys(8, false).next().unwrap();
     let owned_key = keys(8, true).next().unwrap();
@@ -304,8 +305,9 @@ fn fallback_rows_are_deleted_after_delivery_and_replica_rows_stay() {
     assert_eq!(world.store.hint_counts().handed_off, 1);
 }
 
-/// A fallback deletes a row after replaying it. It must first wait for the settle delay, because until then
-/// the write's coordinator may still ask it to store a hint for another replica that has not responded.
+/// A fallback deletes a row after replaying it. The fallback must therefore wait for some time (the *settle
+/// delay*) before the replay. During that time, the write's coordinator may still ask it to store a hint for
+/// another replica that has not responded, and that hint would need the row.
 #[test]
 fn fallback_rows_are_replayed_only_after_the_settle_delay() {
     let mut world = World::with_settle_delay(8, Duration::from_secs(10));
@@ -318,12 +320,12 @@ fn fallback_rows_are_replayed_only_after_the_settle_delay() {
     assert_eq!(
         world.received[&NodeId(2)].keys().collect::<Vec<_>>(),
         [owned_key.as_bytes()],
-        "a row of which this node is a replica is replayed without delay"
+        "if this node is a replica of the key, the hint is replayed without delay"
     );
     world.write(&fallback[1], 2, &[NodeId(2)]);
     world.run(500);
     assert_eq!((world.received[&NodeId(2)].len(), world.pending_hints()), (2, 1), "fallback[1] is too new");
-    // The hint is stored again, which restarts its delay.
+    // The hint is stored again, which restarts its settle delay.
     world.write(&fallback[1], 1, &[NodeId(2)]);
     world.run(800);
     assert_eq!(world.pending_hints(), 1);
@@ -353,7 +355,7 @@ fn a_record_with_this_nodes_counter_cell_is_not_deleted() {
 }
 
 #[test]
-fn no_rows_are_deleted_without_a_ring() {
+fn no_rows_are_deleted_while_the_ring_is_empty() {
     let mut world = World::new(8);
     world.handoff.set_ring(Arc::new(Ring::empty()));
     world.write("a", 1, &[NodeId(2)]);
@@ -363,7 +365,7 @@ fn no_rows_are_deleted_without_a_ring() {
 }
 
 #[test]
-fn after_the_hint_window_hints_are_dropped_and_slots_marked_for_repair() {
+fn hints_for_a_node_that_is_down_too_long_are_dropped_and_their_slots_are_marked_for_repair() {
     let mut world = World::new(5);
     world.handoff.set_limits(2_000, Duration::from_secs(60));
     world.handoff.peer_up(NodeId(3));
@@ -394,7 +396,7 @@ fn after_the_hint_window_hints_are_dropped_and_slots_marked_for_repair() {
 }
 
 #[test]
-fn hints_for_a_departed_node_are_dropped_and_slots_marked_for_repair() {
+fn hints_for_a_departed_node_are_dropped_and_their_slots_are_marked_for_repair() {
     let mut world = World::new(5);
     world.write("a", 1, &[NodeId(2), NodeId(5)]);
     world.step();

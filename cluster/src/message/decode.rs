@@ -1,5 +1,5 @@
-//! Message decoding. Bytes from a peer yield a message or an error, never a panic, and allocations are
-//! bounded by the number of bytes received.
+//! Message decoding. Whatever bytes a peer sends, decoding returns a message or an error, and never panics.
+//! The memory that it allocates is bounded by the number of bytes received.
 
 use gyre_storage::siblings::SiblingSet;
 use gyre_storage::{
@@ -29,8 +29,8 @@ impl<'a> Message<'a> {
         if reader.bytes.is_empty() { Ok(message) } else { Err(DecodeError::Malformed) }
     }
 
-    /// The request ID of the message that starts with `bytes`, if the message is a type of request that may
-    /// be large.
+    /// Given the first `bytes` of a message, returns its request ID if it is a kind of request that can be
+    /// large. The caller uses the ID to extend the request's deadline while the request is still being sent.
     pub fn large_request_id(bytes: &[u8]) -> Option<RequestId> {
         Message::request_id_if_kind(
             bytes,
@@ -46,8 +46,8 @@ impl<'a> Message<'a> {
         )
     }
 
-    /// The request ID of the message that starts with `bytes`, if the message is a type of reply that may be
-    /// large.
+    /// Given the first `bytes` of a message, returns its request ID if it is a kind of reply that can be
+    /// large. The caller uses the ID to extend the request's deadline while the reply is still arriving.
     pub fn large_reply_id(bytes: &[u8]) -> Option<RequestId> {
         Message::request_id_if_kind(bytes, &[kind::FOUND, kind::RMW_RESULT, kind::SCANNED, kind::RPC_REPLY])
     }
@@ -211,7 +211,7 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// Reads a row and its hint targets.
+    /// Reads a row and its *hint targets*: the replicas for which the receiver must store a hint.
     fn row(&mut self) -> Result<(Row<'a>, HintTargets<'a>), DecodeError> {
         let flags = self.u8()?;
         let key = self.key()?;
@@ -256,7 +256,7 @@ impl<'a> Reader<'a> {
         read(&mut reader).ok().filter(|_| reader.end().is_ok()).ok_or(DecodeError::Malformed)
     }
 
-    /// Reads the hint targets. If the hint flag is set, there must be at least one.
+    /// Reads the hint targets of a row whose `HINT` flag is set. Such a row must have at least one target.
     fn hint_targets(&mut self) -> Result<HintTargets<'a>, DecodeError> {
         let count = usize::from(self.u8()?);
         let (ids, _) = self.take(count * 8)?.as_chunks::<8>();
@@ -342,7 +342,8 @@ impl<'a> Reader<'a> {
         while !self.bytes.is_empty() {
             let (name, digest) = (self.length_prefixed()?.to_vec(), self.u64()?);
             let expiry = self.option()?.map(UnixMillis);
-            // `ElementKind::Metadata` is not a type of collection, so its code is used for `None` (a string).
+            // `kind` is the type of the collection, or `None` for a string. `None` is encoded with the code
+            // of `ElementKind::Metadata`, which is available because no collection has that type.
             let kind = ElementKind::from_code(self.u8()?).filter(|kind| *kind != ElementKind::Metadata);
             keys.push(LiveKey { name, digest, expiry, kind });
         }

@@ -1,5 +1,6 @@
 //! Message encoding. A message is encoded as a *head*, which holds its small fields, followed by a *tail*,
-//! its potentially large part, which a sender can transmit without copying it.
+//! which holds its potentially large data. The two are separate so that a sender can transmit the tail
+//! without copying it.
 
 use gyre_storage::{
     Body, Cell, KeyChange, KeyCount, KeyRef, LiveKey, Projection, Row, StringEncoding, Version,
@@ -186,7 +187,8 @@ impl Message<'_> {
         }
     }
 
-    /// The bytes after the head: the message's value, record or opaque payload. Empty for other messages.
+    /// The bytes after the head: the message's value, record or opaque payload. Empty if the message has none
+    /// of these.
     pub fn tail(&self) -> &[u8] {
         match self {
             Message::Apply { row, .. } | Message::Cas { row, .. } => match row.body {
@@ -218,7 +220,8 @@ impl Message<'_> {
     }
 }
 
-/// Writes the flags and the row, except for its value or sibling set, which is the message's tail.
+/// Writes a byte of flags, the row, and the nodes in `hints`. The row's value or sibling set is omitted,
+/// because it is the message's tail.
 fn put_row(out: &mut Vec<u8>, row: &Row<'_>, hints: HintTargets<'_>) {
     let body = match row.body {
         _ if row.cell == Cell::Patch => flag::PATCH,
@@ -279,6 +282,8 @@ fn put_range(out: &mut Vec<u8>, kind: u8, request: RequestId, range: &ScanRange)
     out.extend_from_slice(&range.bytes_max.to_le_bytes());
 }
 
+/// Writes the kind byte and the request ID. A message whose first field is another `u64`, such as an epoch or
+/// a nonce, passes that number as `request`, because the encoding is the same.
 fn put_header(out: &mut Vec<u8>, kind: u8, request: RequestId) {
     out.push(kind);
     put_u64(out, request.0);
@@ -311,8 +316,8 @@ fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
 }
 
 /// The length of `bytes`, for a length field. [`put_key`] uses the two highest bits of that field as flags.
-/// They are free because the length of a key is [limited](crate::rmw::limits::KEY_BYTES_MAX) to far less than
-/// 2^30.
+/// The length never needs those bits, because a key is [limited](crate::rmw::limits::KEY_BYTES_MAX) to far
+/// fewer than 2^30 bytes.
 fn length(bytes: &[u8]) -> u32 {
     u32::try_from(bytes.len()).unwrap_or(u32::MAX)
 }

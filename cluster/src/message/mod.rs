@@ -6,7 +6,8 @@
 //! that part without copying it: [`Message::encode_head`] writes everything before it, and [`Message::tail`]
 //! returns it.
 //!
-//! In the table, `[…]` is optional (or in only one message of a pair), `{…}` repeats, and `∣` means "or".
+//! In the table, `{…}` repeats, `∣` means "or", and `[…]` is optional or, if a row lists two messages, is
+//! present in only one of them. `request` is a [`RequestId`]. The variants of [`Message`] explain the fields.
 //!
 //! | kind | message | fields |
 //! |---|---|---|
@@ -18,30 +19,30 @@
 //! | 7 | Repair | request, key, record |
 //! | 8 | Rmw | request, deadline, request time, former primary or 0, whether it may fail over, read level, write level and mode, key, RMW |
 //! | 9 | RmwResult | request, [receipt], reply ∣ error |
-//! | 10 | Failed | request, reason, replicas needed, replicas that are alive ∣ have acknowledged ∣ have free space |
+//! | 10 | Failed | request, reason, number of replicas needed, number that are alive, have acknowledged or have free space (depending on the reason) |
 //! | 11 | Scan | request, database, from, end, keys_max, bytes_max |
 //! | 12 | Scanned | request, next, { key, digest, expiry, kind } |
 //! | 13 | Count | request, a bit for each slot |
-//! | 14 | Counted | request, { keys, expiring, ttl_ms } by database |
+//! | 14 | Counted | request, { keys, expiring, ttl_ms } for each database |
 //! | 15, 16 | ClockRead, ClockReply | request, [clock] |
 //! | 17, 18 | Flush, Flushed | request, [first database, last database, flush version] |
 //! | 19, 20 | Topology, Bootstrap | payload |
 //! | 21 | Ping | nonce |
 //! | 22 | Pong | nonce, [wall clock, [cluster time]] |
 //! | 23 | Gossip | payload |
-//! | 24 | StoreHint | target, version missed, key |
+//! | 24 | StoreHint | target, the version that the target missed, key |
 //! | 25 | AntiEntropy | payload |
 //! | 27 | InProgress | request |
 //! | 28 | RoutingEpoch | epoch |
 //! | 29 | Superseded | request, whether the newer write may be a read-modify-write |
-//! | 30 | Cas | request, request time, expected digest, mode, whether the quorum is strict, then the fields of Apply after its request |
+//! | 30 | Cas | request, request time, expected digest, mode, whether the quorum is strict, then all fields of Apply except `request` |
 //! | 31 | Conflict | request |
 //! | 32 | CasPrepared | request, the replica's ID for the prepared row |
 //! | 33 | CasDecision | request, the ID from CasPrepared, whether to commit |
 //! | 34 | Failover | key hash, request time |
 //! | 35 | Closing | |
 //! | 36 | ChangesRequest | request time, process, from |
-//! | 37 | Changes | request time, process, next, whether the changes are known, { database, key, version } |
+//! | 37 | Changes | request time, process, next, whether the list of changes is complete, { database, key, version } |
 //! | 40 | TombstoneGc | payload |
 //! | 41 | RingPaxos | payload |
 //! | 42 | KeyUsage | { key hash, reads } |
@@ -59,7 +60,7 @@
 //! upgrade a node may receive unknown kinds, which [`DecodeError::UnknownKind`] distinguishes from
 //! corruption.
 //!
-//! The coordinator handles most messages. The others are handled by the *shell*, the I/O layer around it.
+//! The coordinator handles most messages. The rest are handled by the *shell*, the code that performs I/O.
 
 mod decode;
 mod encode;
@@ -154,8 +155,8 @@ pub enum CasMode {
     /// Lock the key and hold the row, but store it only when a [`Message::CasDecision`] commits it. The reply
     /// is [`Message::CasPrepared`].
     Prepare = 1,
-    /// Like `Store`, for a row that is proposed again after an unknown outcome. The primary holds no lock, so
-    /// the request may wait for any lock holder without risking deadlock.
+    /// Like `Store`, but the primary is proposing the row again because the outcome of its first proposal is
+    /// unknown. It holds no lock, so the replica may wait for any lock holder without risking deadlock.
     Resolve = 2,
 }
 
@@ -173,8 +174,8 @@ pub enum Reason {
     Busy,
     /// The replica holds the intent of a transaction whose outcome it cannot learn. Nothing was applied.
     InDoubt,
-    /// According to its own ring, the node is not a replica of the key, or the request arrived too late.
-    /// Nothing was applied.
+    /// According to its own ring, the node is not a replica of the key, or the request is outdated (for
+    /// example, it was routed by a former ring). Nothing was applied.
     NotReplica,
     /// The primary of an RMW saw too few live replicas. Nothing was applied.
     Unavailable {
@@ -213,7 +214,7 @@ pub struct ScanRange {
     pub end: u64,
     /// The page ends once it has this many keys, but never between two keys with the same position prefix.
     pub keys_max: u32,
-    /// The approximate limit on the bytes of keys and records in a page, applied in the same way.
+    /// Like `keys_max`, but an approximate limit on the total bytes of the keys and records in a page.
     pub bytes_max: u32,
 }
 
@@ -229,14 +230,16 @@ pub enum Message<'a> {
     },
     /// The requested rows are stored, as durably as the replica's fsync policy requires.
     Applied { request: RequestId },
-    /// Like `Applied`, but the row may be superseded: the key may already have had a newer value.
+    /// Like `Applied`, but the replica may already have had a newer row of the key, which supersedes this
+    /// one.
     Superseded {
         request: RequestId,
         /// Whether the newer write may be an RMW that read the key without seeing this row.
         by_rmw: bool,
     },
-    /// Compare-and-set: store this row of an RMW if the key's record has the expected digest and no newer
-    /// version is known. Answered by [`Message::Applied`], [`Message::Conflict`] or [`Message::Failed`].
+    /// Compare-and-set: store this row of an RMW if the key's record has the expected digest and the replica
+    /// knows of no version newer than the row's. Answered by [`Message::Applied`], [`Message::Conflict`] or
+    /// [`Message::Failed`].
     Cas {
         request: RequestId,
         /// When the RMW was requested: the time in the [`Message::Rmw`] that forwarded it to the primary, or
@@ -259,11 +262,12 @@ pub enum Message<'a> {
     /// Commit or abort the prepared row of a [`Message::CasPrepared`]. A commit is answered by
     /// [`Message::Applied`] or [`Message::Failed`]; an abort is not answered.
     CasDecision { request: RequestId, prepared_id: RequestId, is_commit: bool },
-    /// Validate this encoded [`Intent`](crate::transaction::Intent), and persist it unless the transaction
-    /// only reads. Answered by [`Message::Prepared`], by [`Message::Conflict`] if a key has changed, or by
+    /// Validate this encoded [`Intent`](crate::transaction::Intent), and persist it unless the transaction is
+    /// read-only. Answered by [`Message::Prepared`], by [`Message::Conflict`] if a key has changed, or by
     /// [`Message::Failed`].
     Prepare { request: RequestId, bytes: &'a [u8] },
-    /// The keys are unchanged since the transaction read them, and remain so until it is decided.
+    /// The keys have not changed since the transaction read them, and cannot change until its outcome is
+    /// decided.
     Prepared { request: RequestId },
     /// Discard the intent of the [`Message::Prepare`] that was sent as `request`, or stop preparing it. Not
     /// answered.
@@ -329,15 +333,15 @@ pub enum Message<'a> {
     /// Primary failover: from now on, reject the RMWs requested up to `requested_at` on keys with this hash.
     /// Not answered.
     Failover { key_hash: u64, requested_at: Hlc },
-    /// Graceful shutdown of this link. If the sender has not yet answered a [`Message::Rmw`], it has not
-    /// started that RMW and never will.
+    /// The sender is closing this link gracefully. It has not started, and never will start, any
+    /// [`Message::Rmw`] that it has not answered yet.
     Closing,
     /// The outcome of an RMW.
     RmwResult {
         request: RequestId,
         /// How many replicas have acknowledged the RMW's row; `None` if the RMW wrote nothing.
         receipt: Option<Receipt>,
-        /// The reply, or the error that the key's record caused.
+        /// The reply, or an error caused by the key's current value, such as a value of the wrong type.
         result: Result<RmwReply, RmwError>,
     },
     /// Progress notice: the request is queued behind others or waits for the disk, and that queue or disk is
@@ -367,7 +371,7 @@ pub enum Message<'a> {
     },
     /// Send the current clock value. Answered by [`Message::ClockReply`].
     ClockRead { request: RequestId },
-    /// The sender's clock, which is past every version that it has assigned or seen.
+    /// The sender's clock value, which is later than every version that the sender has assigned or seen.
     ClockReply { request: RequestId, clock: Hlc },
     /// Delete every row of `databases` up to `version`. Answered by [`Message::Flushed`].
     Flush {
@@ -376,7 +380,7 @@ pub enum Message<'a> {
         /// The flush version.
         version: Version,
     },
-    /// The flush version is durable.
+    /// The sender has durably stored the flush version.
     Flushed { request: RequestId },
     /// The sender's topology document ([`crate::topology`]). Handled by the shell.
     Topology { bytes: &'a [u8] },
@@ -398,7 +402,7 @@ pub enum Message<'a> {
     ChangesRequest {
         /// The time of the request by the sender's clock, echoed in the reply.
         requested_at: MonoMicros,
-        /// Identifies the receiver's process that issued `from`, since each process numbers changes anew.
+        /// The run of the receiver's process to which `from` refers. Each run has its own sequence numbers.
         process: u64,
         /// The sequence number of the first change that the sender has not received.
         from: u64,
@@ -430,8 +434,8 @@ pub enum Message<'a> {
         /// The sender's clock; `None` if the sender runs an older version of Gyre.
         reading: Option<ClockReading>,
     },
-    /// All further requests of the sending worker on this link are routed by the ring of this epoch or a
-    /// later one.
+    /// From now on, the sending worker chooses the replicas for its requests on this link from the ring of
+    /// this epoch or a later one.
     RoutingEpoch {
         /// The epoch ([`crate::topology::Plan::routed_since`]).
         epoch: u64,
@@ -446,7 +450,8 @@ pub enum Message<'a> {
 }
 
 impl<'a> Message<'a> {
-    /// The key of a `Read` or `Digest`, which the receiver reads at once. An RMW reads later, so it has none.
+    /// The key that the receiver reads as soon as the message arrives, so that the key can be prefetched.
+    /// Only `Read` and `Digest` have such a key. `Rmw` does not, because its key is read later.
     pub fn key_to_read(&self) -> Option<KeyRef<'a>> {
         match self {
             Message::Read { key, .. } | Message::Digest { key, .. } => Some(*key),
@@ -454,7 +459,7 @@ impl<'a> Message<'a> {
         }
     }
 
-    /// The request ID, if the message is a request.
+    /// The request ID, if the message is one of the requests listed below.
     #[must_use]
     pub fn request_id(&self) -> Option<RequestId> {
         match self {
@@ -480,8 +485,8 @@ impl<'a> Message<'a> {
 pub struct ClockReading {
     /// The node's wall clock.
     pub wall_us: u64,
-    /// The [cluster time](crate::clock::agreement) that the node uses for versions; `None` until it is
-    /// agreed.
+    /// The [cluster time](crate::clock::agreement) that the node uses for versions; `None` until the nodes
+    /// have agreed on it.
     pub agreed_time_us: Option<u64>,
 }
 

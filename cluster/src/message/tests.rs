@@ -72,8 +72,9 @@ fn bytes() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(any::<u8>(), 0..40)
 }
 
-/// The random values from which [`with_message`] builds a message. The first one selects the kind of message.
-/// The others fill its fields and, where a `match` arm has several variants, choose among them.
+/// The random values from which [`with_message`] builds a message. The first value selects the kind of
+/// message. The remaining values fill the message's fields. Where several kinds of message share one value of
+/// the selector, the remaining values also choose among those kinds.
 type Parts = (u8, u64, (u8, Vec<u8>), Record, Version, (Vec<u8>, Option<u64>, bool, u64));
 
 fn parts() -> impl Strategy<Value = Parts> {
@@ -294,7 +295,11 @@ proptest! {
     }
 
     #[test]
-    fn truncated_and_corrupted_messages_never_panic(parts in parts(), cut in any::<prop::sample::Index>(), flip in any::<(prop::sample::Index, u8)>()) {
+    fn decoding_a_truncated_or_corrupted_message_never_panics(
+        parts in parts(),
+        cut in any::<prop::sample::Index>(),
+        flip in any::<(prop::sample::Index, u8)>(),
+    ) {
         with_message(&parts, |message| {
             let mut bytes = encoded(&message);
             let _ = Message::decode(&bytes[..cut.index(bytes.len())]);
@@ -305,7 +310,10 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), kind in 0u8..64) {
+    fn decoding_arbitrary_bytes_never_panics(
+        bytes in prop::collection::vec(any::<u8>(), 0..200),
+        kind in 0u8..64,
+    ) {
         let _ = Message::decode(&bytes);
         let mut bytes = bytes;
         bytes.insert(0, kind);
@@ -314,7 +322,7 @@ proptest! {
 }
 
 #[test]
-fn an_unknown_kind_is_distinguished_from_corruption() {
+fn an_unknown_message_kind_is_distinguished_from_corruption() {
     assert_eq!(Message::decode(&[200, 1, 2, 3]), Err(DecodeError::UnknownKind(200)));
     assert_eq!(Message::decode(&[]), Err(DecodeError::Malformed));
     assert_eq!(Message::decode(&[super::kind::PING, 0]), Err(DecodeError::Malformed));
@@ -334,7 +342,8 @@ fn an_inverted_database_range_is_malformed() {
     assert_eq!(Message::decode(&bytes), Err(DecodeError::Malformed));
 }
 
-/// The decoder must reject such a length instead of allocating that many bytes.
+/// If a length field claims more bytes than the message contains, the decoder must reject the message instead
+/// of allocating that many bytes.
 #[test]
 fn a_length_field_that_exceeds_the_message_is_malformed() {
     let mut bytes = encoded(&Message::Read {
@@ -382,6 +391,8 @@ fn the_encoding_of_an_apply_message_does_not_change() {
         body: Body::Value(b"value"),
     };
     let target_ids = [7u64.to_le_bytes()];
+    // In the encoded flags, 2 means that the row has an expiry time, and 16 that the message names hint
+    // targets (the replicas for which the receiver is to store a hint).
     for (flags, hints) in [(2, HintTargets::NONE), (18, HintTargets::new(&target_ids).unwrap())] {
         let bytes = encoded(&Message::Apply { request: RequestId(0x0a0b), row, hints });
         let mut expected = vec![1, 0x0b, 0x0a, 0, 0, 0, 0, 0, 0, flags, 3, 3, 0, 0, 0];
@@ -395,6 +406,7 @@ fn the_encoding_of_an_apply_message_does_not_change() {
     }
 }
 
+/// The hint targets of a message are the replicas for which the receiver is to store a hint.
 #[test]
 fn an_invalid_number_of_hint_targets_is_rejected() {
     let row = Row {

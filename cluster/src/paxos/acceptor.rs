@@ -28,8 +28,8 @@ impl AcceptorState {
     /// Promises `ballot`, and returns the value that this acceptor has previously accepted, if any.
     ///
     /// The proposed `value` is validated only if this acceptor has not accepted a value yet. Otherwise the
-    /// proposer will not use `value` anyway: it has to adopt the accepted value, or one that was accepted in
-    /// a higher ballot.
+    /// proposer will not use `value` anyway: Paxos requires it to propose the value that this acceptor has
+    /// accepted, or a value that another acceptor has accepted in a higher ballot.
     pub(super) fn promise(
         &mut self,
         ballot: EpochBallot,
@@ -51,8 +51,8 @@ impl AcceptorState {
         Ok(())
     }
 
-    /// Rejects a ballot that is lower than the promised one. An equal ballot passes, because an `Accept` has
-    /// the ballot of its `Prepare`, and because messages can be duplicated.
+    /// Rejects a ballot that is lower than the promised one. An equal ballot is allowed, because an `Accept`
+    /// carries the same ballot as the `Prepare` that preceded it, and because messages can be duplicated.
     fn check_ballot(&self, ballot: EpochBallot) -> Result<(), PaxosRejection> {
         if ballot < self.promised { Err(PaxosRejection::Promised(self.promised)) } else { Ok(()) }
     }

@@ -25,9 +25,9 @@ pub const REASON_BYTES_MAX: usize = 256;
 /// because the version in `stamp` is unique.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EpochBallot {
-    /// A proposer chooses a round greater than that of every ballot because of which an acceptor has rejected
-    /// it in this epoch. It can thus outbid a ballot from a node whose clock was far ahead, without issuing a
-    /// timestamp in the future itself.
+    /// When an acceptor rejects a proposal because it has promised a higher ballot, the proposer's next
+    /// ballot in this epoch gets a greater round than that ballot. The proposer can thus outbid a node whose
+    /// clock was far ahead, without having to use a timestamp that lies in the future.
     pub round: u64,
     /// The time at which the proposal started, and the proposer's node ID.
     pub stamp: Version,
@@ -36,14 +36,14 @@ pub struct EpochBallot {
 /// A value that an acceptor has accepted, with its ballot.
 pub type AcceptedValue = (EpochBallot, Vec<u8>);
 
-/// Why an acceptor rejects a ballot.
+/// Why an acceptor rejects a ballot. In the error messages, "it" refers to the acceptor.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PaxosRejection {
     /// The acceptor has promised a higher ballot.
     #[error("it has promised a higher ballot to node {:016x}", .0.stamp.node)]
     Promised(EpochBallot),
-    /// The node has no vote in this epoch: it is not one of the acceptors, or it has lost the disk with which
-    /// it became one, and with it its promises.
+    /// The node has no vote in this epoch: it is not one of the acceptors, or it has lost its disk since it
+    /// became an acceptor, and has therefore lost its promises.
     #[error("its current disk is not registered as a Paxos acceptor")]
     NotAVoter,
     /// The proposed value failed the acceptor's validation.
@@ -54,7 +54,7 @@ pub enum PaxosRejection {
 /// A Paxos message for one epoch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PaxosMessage {
-    /// The epoch that the sender is trying to decide.
+    /// The epoch for which a value is to be decided.
     pub epoch: u64,
     /// The ballot that the message belongs to.
     pub ballot: EpochBallot,

@@ -1,27 +1,30 @@
 //! Single-decree Paxos (Lamport, *Paxos Made Simple*, 2001): the cluster members agree on one value for each
 //! epoch, that is, for each step of a ring transition.
 //!
-//! A proposer requests promises from all acceptors. It then asks them to accept the previously accepted value
-//! with the highest ballot, or its own value if there is none. A value that a majority accepts in one ballot
-//! is decided, and no later ballot can decide another. There is no distinguished leader: any proposer may
-//! complete another's proposal. Values are opaque bytes to this module.
+//! A proposer requests promises from all acceptors (phase 1). Each promise reports the value that the
+//! acceptor has previously accepted, if any. The proposer then asks the acceptors to accept a value (phase
+//! 2): the reported value with the highest ballot, or its own value if none was reported. A value that a
+//! majority accepts in one ballot is decided, and no later ballot can decide another. There is no
+//! distinguished leader: any proposer may complete another's proposal. Values are opaque bytes to this
+//! module.
 //!
 //! # Differences from the paper
 //! - **An acceptor is identified by a node and its disk** ([`Voter`]), not by the node alone. A node that
 //!   loses its disk has lost its promises. It returns with a new disk ID, and has no vote until the remaining
-//!   acceptors decide on a value that makes it an acceptor again. It may propose in the meantime.
+//!   acceptors decide on a value that makes it an acceptor again. The node may still make proposals in the
+//!   meantime.
 //! - **The acceptors change with each epoch.** The caller derives the acceptors of the next epoch from the
 //!   decided value.
 //! - **Acceptors validate proposals.** The `Prepare` message of phase 1 carries the proposer's value, and an
-//!   acceptor rejects it if the value is invalid in that acceptor's view of the cluster. Phase 2 does not
-//!   validate, because by then the proposer may have had to adopt a previously accepted value. Such a value
-//!   is never validated again, since a majority validated it when it was first proposed: an acceptor that has
-//!   accepted a value skips validation, and a proposer that learns of an accepted value from a promise
-//!   repeats its `Prepare` without a value. A proposal that may already have been decided can thus always be
-//!   completed, even if its value has become invalid since.
+//!   acceptor rejects the message if the value is invalid in that acceptor's view of the cluster. Phase 2
+//!   does not validate, because by then the proposer may have had to adopt a previously accepted value. Such
+//!   a value is never validated again, since a majority validated it when it was first proposed. Therefore an
+//!   acceptor that has accepted a value skips validation, and a proposer that learns of an accepted value
+//!   from a promise repeats its `Prepare` without a value. A proposal that may already have been decided can
+//!   thus always be completed, even if its value has become invalid since.
 //! - **Ballots** consist of a round number and a [`Version`], and are ordered by the round first. The paper
-//!   requires ballots that are unique across proposers and restarts, which versions already are. By raising
-//!   its round, a proposer can outbid a ballot whose timestamp came from a clock that was ahead.
+//!   requires ballots to be unique across proposers and restarts, and the version provides that uniqueness.
+//!   By raising its round, a proposer can outbid a ballot whose timestamp came from a clock that was ahead.
 //!
 //! # Caller's obligations
 //! - Timestamp each proposal with the hybrid logical clock, which never repeats, even across restarts.
@@ -30,7 +33,7 @@
 //! - When a value is decided, persist the resulting topology, call [`Paxos::enter_epoch`] with the next
 //!   epoch, and notify the other nodes. This module does not disseminate decisions. It only reports the nodes
 //!   that are still in an earlier epoch ([`PaxosEffect::SendTopology`]).
-//! - Retry failed proposals. Dueling proposers can outbid each other forever, so stagger the retries.
+//! - Retry failed proposals. Competing proposers can outbid each other forever, so stagger the retries.
 //! - Choose a new disk ID when the node's data is lost or corrupted, or when the data directory is stale, for
 //!   example after it was restored from an old copy ([`crate::incarnation`]). In each case the acceptor may
 //!   have lost promises that it has already sent.
@@ -59,7 +62,7 @@ use crate::wire::Malformed;
 pub struct Voter {
     /// The node.
     pub node: NodeId,
-    /// The ID of the node's disk. A node gets a new disk ID each time that it loses its data.
+    /// The ID of the node's disk. A node gets a new disk ID each time it loses its data.
     pub disk_id: u64,
 }
 
@@ -90,7 +93,7 @@ pub enum PaxosEffect {
     Failed(ProposalStatus),
 }
 
-/// The value exceeds [`VALUE_BYTES_MAX`].
+/// The error for a proposed value that is longer than [`VALUE_BYTES_MAX`]. Holds the length of the value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a Paxos value of {0} bytes exceeds the limit of {VALUE_BYTES_MAX} bytes")]
 pub struct ValueTooLong(pub usize);
@@ -116,8 +119,8 @@ pub struct Paxos {
 }
 
 impl Paxos {
-    /// Starts Paxos on `me` for `epoch`, with `voters` as the acceptors. `saved_state` is the last persisted
-    /// acceptor state.
+    /// Creates this node's Paxos state for `epoch`. `me` identifies this node and its disk, and `voters` are
+    /// the acceptors. `saved_state` is the last persisted acceptor state.
     ///
     /// # Errors
     /// [`Malformed`] if `saved_state` is corrupt. The acceptor's promises are then lost, so the caller must
@@ -144,8 +147,9 @@ impl Paxos {
         Ok(paxos)
     }
 
-    /// Advances to `epoch`. The previous epoch must be decided and its topology persisted. A pending proposal
-    /// is dropped, and no [`PaxosEffect::Failed`] is emitted for it.
+    /// Advances to `epoch`. The value of the previous epoch must have been decided, and the resulting
+    /// topology must have been persisted. A pending proposal is dropped, and no [`PaxosEffect::Failed`] is
+    /// emitted for it.
     ///
     /// Does nothing unless `epoch` is later than the current epoch.
     pub fn enter_epoch(&mut self, epoch: u64, voters: BTreeSet<Voter>) {
@@ -186,7 +190,8 @@ impl Paxos {
         self.proposal.as_ref().map(|proposal| proposal.status(&self.voters))
     }
 
-    /// Fails the proposal if its deadline has passed. Call about once a second.
+    /// Ends the current proposal with [`PaxosEffect::Failed`] if its deadline has passed. Call this about
+    /// once a second.
     pub fn tick(&mut self, now: MonoMicros, effects: &mut Vec<PaxosEffect>) {
         if self.proposal.as_ref().is_some_and(|proposal| proposal.deadline <= now) {
             self.fail(effects);
@@ -266,6 +271,7 @@ impl Paxos {
         self.send(to, PaxosMessage { epoch: self.epoch, ballot, body }, effects);
     }
 
+    /// Starts a save of the acceptor state if responses are waiting for one and no other save is in flight.
     fn save(&mut self, effects: &mut Vec<PaxosEffect>) {
         if self.responses_for_current_save.is_none() && !self.responses_for_next_save.is_empty() {
             self.responses_for_current_save = Some(std::mem::take(&mut self.responses_for_next_save));

@@ -4,9 +4,9 @@
 //! messages.
 //!
 //! The simulation checks safety: only one value is decided for each epoch, and that value was proposed for
-//! the epoch and validated by a majority. It also checks liveness: after the faults stop, another epoch is
-//! decided in bounded time. A second test plants deliberate bugs, to show that the faults are severe enough
-//! to expose them.
+//! the epoch and validated by a majority. It also checks liveness: after the faults stop, a value is decided
+//! for another epoch within a bounded time. A second test plants deliberate bugs, to show that the faults are
+//! severe enough to expose them.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -15,22 +15,25 @@ use super::*;
 
 /// Default number of simulated worlds. `GYRE_PAXOS_WORLDS` overrides it.
 const WORLDS: u64 = 20_000;
-/// Number of worlds within which each planted bug must be found.
+/// Maximum number of worlds that are simulated to detect one planted bug. If none of them exposes the bug,
+/// the test fails.
 const WORLDS_WITH_BUG: u64 = 20_000;
 /// The simulated time at which the faults stop.
 const FAULTS_UNTIL_MS: u64 = 400;
 const TICK_MS: u64 = 10;
-/// After the faults stop, the nodes take turns to propose, so that they do not outbid each other forever.
-/// This is the length of one turn.
+/// After the faults stop, the nodes take turns proposing, so that they do not outbid each other forever. This
+/// is the length of one turn.
 const TURN_MS: u64 = 40;
 /// The number of turns that each node gets before the liveness check fails: one to learn the existing ballots
-/// from rejections, one to win with a higher ballot, and one to spare for messages that are still in flight.
+/// from rejections, one to win with a higher ballot, and a spare one, in case messages that are still in
+/// flight disrupt one of those turns.
 const TURNS_PER_NODE: u64 = 3;
 
+/// A bug that is deliberately planted in a world.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Bug {
     None,
-    /// Replies are sent before the save, so a crash loses an acceptor's promise.
+    /// An acceptor replies before its state has been saved, so a crash can lose a promise that it has sent.
     RespondsBeforeSave,
     /// A node that has lost its disk votes under its old disk ID.
     LostDiskVotes,
@@ -43,12 +46,13 @@ enum SimEvent {
     Tick(usize),
     Start(usize),
     Crash { node: usize, loses_disk: bool },
-    Saved { node: usize, incarnation: u64, record: Vec<u8> },
+    Saved { node: usize, incarnation: u64, state: Vec<u8> },
     Deliver { from: usize, to: usize, bytes: Vec<u8> },
     Topology { to: usize, epoch: u64 },
 }
 
 struct Node {
+    /// The node's Paxos state machine; `None` while the node is down.
     core: Option<Paxos>,
     /// The number of times that the node has started.
     incarnation: u64,
@@ -65,6 +69,7 @@ struct Node {
 /// epoch's acceptors.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct ProposedValue {
+    /// A number that is unique to this value. The proposed bytes are its encoding.
     number: u64,
     proposer: u64,
     /// Whether the value passes validation on every node.
@@ -79,17 +84,21 @@ struct World {
     sequence: u64,
     queue: BinaryHeap<Reverse<(u64, u64, SimEvent)>>,
     nodes: Vec<Node>,
-    /// The acceptors of each epoch, starting at 0. The last epoch is undecided.
+    /// The acceptors of each epoch, indexed by epoch. No value has been decided for the last epoch yet.
     voters: Vec<BTreeSet<Voter>>,
+    /// The decided values, indexed by epoch.
     decided: Vec<Vec<u8>>,
     proposed: BTreeMap<(u64, Vec<u8>), ProposedValue>,
     lost_disks: BTreeSet<Voter>,
+    /// The probability, in percent, that a message is dropped while faults are enabled.
     drop_percent: usize,
+    /// The maximum delay of a message or a save while faults are enabled.
     delay_ms: usize,
+    /// The probability, in percent, that a node makes a proposal in a given tick while faults are enabled.
     propose_percent: usize,
     /// The probability, in percent, that a node finds another node's proposed value invalid.
     invalid_percent: u64,
-    /// The node whose proposal failed last, and why.
+    /// The most recent failure of a proposal: the index of the proposer, and the status of the proposal.
     last_failure: Option<(usize, ProposalStatus)>,
     error: Option<String>,
 }
@@ -138,9 +147,10 @@ impl World {
         world
     }
 
-    /// Runs until an epoch is decided after the faults have stopped, and returns the number of decided
-    /// epochs. Fails at the first safety violation, or if no epoch is decided in time.
+    /// Runs until the first decision after the faults have stopped, and returns the number of epochs for
+    /// which a value was decided. Fails at the first safety violation, or if no value is decided in time.
     fn run(mut self) -> Result<usize, String> {
+        // A message that is sent just before the faults stop can take up to 150 ms to arrive.
         let end_ms = FAULTS_UNTIL_MS + 150 + TURN_MS * TURNS_PER_NODE * self.nodes.len() as u64;
         let mut decided_during_faults = None;
         while let Some(Reverse((at_ms, _, event))) = self.queue.pop() {
@@ -189,7 +199,7 @@ impl World {
             }
             SimEvent::Start(node_index) => self.start(node_index),
             SimEvent::Crash { node, loses_disk } => self.crash(node, loses_disk),
-            SimEvent::Saved { node, incarnation, record } => self.complete_save(node, incarnation, record),
+            SimEvent::Saved { node, incarnation, state } => self.complete_save(node, incarnation, state),
             SimEvent::Deliver { from, to, bytes } => self.deliver(from, to, &bytes),
             SimEvent::Topology { to, epoch } => self.enter_epoch(to, epoch),
         }
@@ -197,13 +207,13 @@ impl World {
 
     /// Completes a save, unless the node has crashed since requesting it. While faults are enabled, the save
     /// occasionally fails.
-    fn complete_save(&mut self, node_index: usize, incarnation: u64, record: Vec<u8>) {
+    fn complete_save(&mut self, node_index: usize, incarnation: u64, state: Vec<u8>) {
         if self.nodes[node_index].incarnation != incarnation || self.nodes[node_index].core.is_none() {
             return;
         }
         let is_durable = !self.are_faults_enabled() || self.rng.usize(..50) > 0;
         if is_durable {
-            self.nodes[node_index].saved_acceptor_state = Some(record);
+            self.nodes[node_index].saved_acceptor_state = Some(state);
         }
         if self.bug != Bug::RespondsBeforeSave {
             self.with_core(node_index, |core, effects| core.on_saved(is_durable, effects));
@@ -228,7 +238,7 @@ impl World {
         let me = Voter { node: node_id(node_index), disk_id: self.nodes[node_index].disk_id };
         if loses_disk && self.can_lose(me) {
             self.lost_disks.insert(me);
-            // The node has lost its topology with its disk, and copies that of a random node.
+            // The node has lost its topology with its disk, and copies the topology of a random node.
             let other = self.rng.usize(..self.nodes.len());
             let epoch = self.nodes[other].epoch;
             let node = &mut self.nodes[node_index];
@@ -239,9 +249,9 @@ impl World {
         }
     }
 
-    /// Whether a majority of acceptors with intact disks remains after the loss of `lost_disk`, in every
-    /// acceptor set that is still needed. These are the sets of the epochs whose decision some node has yet
-    /// to learn, and the sets that have been proposed for the next epoch.
+    /// Whether every set of acceptors that is still needed would keep a majority with intact disks after the
+    /// loss of `lost_disk`. A set is still needed if it belongs to an epoch whose decision some node has yet
+    /// to learn, or if it has been proposed for the next epoch.
     fn can_lose(&self, lost_disk: Voter) -> bool {
         let oldest_epoch = self.nodes.iter().map(|node| usize::try_from(node.epoch).unwrap()).min().unwrap();
         let undecided_epoch = self.decided.len() as u64;
@@ -340,9 +350,9 @@ impl World {
     fn perform(&mut self, node_index: usize, effects: Vec<PaxosEffect>) {
         for effect in effects {
             match effect {
-                PaxosEffect::Save(record) => {
+                PaxosEffect::Save(state) => {
                     let (delay, incarnation) = (self.delay(), self.nodes[node_index].incarnation);
-                    self.schedule(delay, SimEvent::Saved { node: node_index, incarnation, record });
+                    self.schedule(delay, SimEvent::Saved { node: node_index, incarnation, state });
                     if self.bug == Bug::RespondsBeforeSave {
                         self.with_core(node_index, |core, effects| core.on_saved(true, effects));
                     }
@@ -428,7 +438,7 @@ fn env_or(name: &str, default: u64) -> u64 {
 }
 
 #[test]
-fn each_epoch_has_one_value_and_progress_resumes_after_faults() {
+fn only_one_value_is_decided_per_epoch_and_progress_resumes_after_faults() {
     let first_seed = env_or("GYRE_PAXOS_SEED", 0);
     let mut epochs = 0;
     for seed in first_seed..first_seed + env_or("GYRE_PAXOS_WORLDS", WORLDS) {

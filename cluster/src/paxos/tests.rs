@@ -1,4 +1,4 @@
-//! Unit tests of individual Paxos properties. `simulation.rs` tests them together, under faults.
+//! Unit tests of individual Paxos properties. `simulation.rs` tests the protocol as a whole, under faults.
 
 use std::collections::VecDeque;
 
@@ -34,8 +34,8 @@ impl Cluster {
         self.nodes.iter_mut().find(|paxos| paxos.me.node.0 == node).unwrap()
     }
 
-    /// Has `node` propose `value`, delivers all resulting messages, and returns the effects other than saves
-    /// and sends.
+    /// Makes `node` propose `value` with the timestamp `clock`, delivers all resulting messages, and returns
+    /// the effects other than saves and sends.
     fn propose(&mut self, node: u64, clock: u64, value: &str) -> Vec<PaxosEffect> {
         let mut effects = Vec::new();
         self.node(node).propose(Hlc(clock), DEADLINE, value.into(), &mut effects).unwrap();
@@ -48,8 +48,8 @@ impl Cluster {
                 PaxosEffect::Send { to, message } if !self.unresponsive.contains(&to) => {
                     receiver = to.0;
                     let is_rejecting = self.rejecting.contains(&to);
-                    // The reason is arbitrary. This one is what an acceptor might say about a proposal to
-                    // remove a node that the proposer considers dead.
+                    // The reason is arbitrary. A real acceptor might give this one for rejecting a proposal
+                    // to remove a node that the proposer considers dead.
                     let validate =
                         |_: &[u8]| if is_rejecting { Err("the node is alive".into()) } else { Ok(()) };
                     self.node(receiver).receive(NodeId(sender), message, &validate, &mut effects);
@@ -96,7 +96,7 @@ fn a_decided_value_is_adopted_even_if_it_now_fails_validation() {
 }
 
 #[test]
-fn a_proposal_that_a_majority_finds_invalid_fails_with_their_reasons() {
+fn a_proposal_that_a_majority_finds_invalid_fails_with_the_reasons_of_the_acceptors() {
     let mut cluster = Cluster::new(3);
     cluster.rejecting = [NodeId(2)].into();
     assert_eq!(cluster.propose(1, 10, "a"), decided("a"), "a minority cannot block a proposal");
@@ -108,7 +108,7 @@ fn a_proposal_that_a_majority_finds_invalid_fails_with_their_reasons() {
 }
 
 #[test]
-fn a_ballot_from_a_fast_clock_is_outbid_on_retry() {
+fn a_retry_outbids_the_ballot_of_a_node_whose_clock_is_ahead() {
     let mut cluster = Cluster::new(3);
     let ahead = ballot(0, u64::MAX, 1);
     for node in &mut cluster.nodes {
@@ -154,14 +154,14 @@ fn a_promise_is_persisted_before_it_is_sent_and_survives_a_restart() {
     };
     voter.receive(NodeId(2), prepare(20, 2), &|_| Ok(()), &mut effects);
     voter.receive(NodeId(3), prepare(30, 3), &|_| Ok(()), &mut effects);
-    assert!(matches!(effects.as_slice(), [PaxosEffect::Save(_)]), "one save at a time: {effects:?}");
+    assert!(matches!(effects.as_slice(), [PaxosEffect::Save(_)]), "only one save may run: {effects:?}");
     effects.clear();
     voter.on_saved(false, &mut effects);
-    let [PaxosEffect::Save(record)] = effects.as_slice() else {
+    let [PaxosEffect::Save(state)] = effects.as_slice() else {
         panic!("no reply may be sent after a failed save")
     };
-    let mut restarted = Paxos::start(me, 7, voters(3), Some(record)).unwrap();
-    let record = record.clone();
+    let mut restarted = Paxos::start(me, 7, voters(3), Some(state)).unwrap();
+    let state = state.clone();
     effects.clear();
     voter.on_saved(true, &mut effects);
     assert!(matches!(effects.as_slice(), [PaxosEffect::Send { to: NodeId(3), .. }]), "{effects:?}");
@@ -171,8 +171,8 @@ fn a_promise_is_persisted_before_it_is_sent_and_survives_a_restart() {
     let body = PaxosBody::Rejected(PaxosRejection::Promised(ballot(0, 30, 3)));
     let message = PaxosMessage { epoch: 7, ballot: ballot(0, 29, 2), body };
     assert_eq!(effects, [PaxosEffect::Send { to: NodeId(2), message }]);
-    assert_eq!(Paxos::start(me, 7, voters(3), Some(&record[1..])).err(), Some(Malformed));
-    let older = Paxos::start(me, 6, voters(3), Some(&record)).unwrap();
+    assert_eq!(Paxos::start(me, 7, voters(3), Some(&state[1..])).err(), Some(Malformed));
+    let older = Paxos::start(me, 6, voters(3), Some(&state)).unwrap();
     assert!(!older.has_vote(), "the topology is from an earlier epoch than the acceptor state");
 }
 
@@ -217,7 +217,7 @@ fn messages_round_trip_and_truncated_or_padded_input_is_rejected() {
 }
 
 #[test]
-fn oversized_values_are_rejected_and_oversized_reasons_truncated() {
+fn oversized_values_are_rejected_and_oversized_rejection_reasons_are_truncated() {
     let mut single = Cluster::new(1);
     let long = vec![0; VALUE_BYTES_MAX + 1];
     let result = single.node(1).propose(Hlc(1), DEADLINE, long.clone(), &mut Vec::new());

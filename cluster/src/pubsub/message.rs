@@ -12,11 +12,12 @@ pub enum PubSubMessage<'a> {
     /// Starts a *resync*, in which the sending worker announces all subscriptions of its clients again. The
     /// receiver discards all earlier announcements from this link.
     ResyncStart,
-    /// The sending worker's subscriber count for `topic` has changed by `delta`.
+    /// The number of the sending worker's clients that subscribe to `topic` (a channel or a pattern) has
+    /// changed by `delta`.
     SubscriberDelta { topic: Topic, delta: i32 },
-    /// Ends a resync: the sending worker has announced every subscription that the receiver must know of in
-    /// the ring of `epoch`. `worker` is the index of that worker, and `workers` is the number of workers on
-    /// its node.
+    /// Ends a resync: the sending worker has announced every subscription that the receiver must know of.
+    /// Which subscriptions those are depends on the ring, so `epoch` identifies the ring that the worker
+    /// used. `worker` is the index of that worker, and `workers` is the number of workers on its node.
     ResyncEnd { epoch: u64, worker: u16, workers: u16 },
     /// Asks the receiver to reply with [`PubSubResponse::Done`] once it has applied all earlier announcements
     /// from this link.
@@ -27,7 +28,7 @@ pub enum PubSubMessage<'a> {
     /// Asks the receiver to deliver a published message to its own clients only. If the sender has requested
     /// a reply, the reply is [`PubSubResponse::Done`].
     Deliver { kind: SubscriptionKind, channel: &'a [u8], payload: &'a [u8] },
-    /// Requests the subscriber count of `name`. The reply is [`PubSubResponse::Number`].
+    /// Requests the number of subscribers of the channel `name`. The reply is [`PubSubResponse::Number`].
     Count { kind: SubscriptionKind, name: &'a [u8] },
     /// Requests the names of the channels that the receiver's clients subscribe to and that match `pattern`.
     /// The reply is [`PubSubResponse::Names`].
@@ -42,7 +43,9 @@ pub enum PubSubResponse {
     Names(Vec<ChannelName>),
 }
 
-/// The first byte of an encoded message or reply. A reply with names uses `NAMES`, like its request.
+/// The first byte of an encoded message or reply. `CHANNEL` and `PATTERN` both stand for a `SubscriberDelta`,
+/// depending on its topic. `NAMES` is used both for the request `Names` and for the reply to it. `DONE` and
+/// `NUMBER` are the codes of the other two replies.
 mod code {
     pub(super) const RESYNC_START: u8 = 0;
     pub(super) const CHANNEL: u8 = 1;

@@ -1,7 +1,8 @@
 //! The subscriptions of other nodes' clients, as those nodes have announced them to this node.
 //!
-//! Each worker of another node announces the changes of its subscriber counts over its own link. After a
-//! reconnect or a ring change it announces all counts again, which is called a *resync*.
+//! Each worker of another node counts how many of its clients subscribe to each channel and pattern, and
+//! announces changes in these counts over its own link. After a reconnect or a ring change, the worker
+//! announces all counts again, which is called a *resync*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Included, Unbounded};
@@ -30,8 +31,8 @@ pub(super) struct RemoteSubscriptions {
 struct Announcements {
     from: NodeId,
     topics: BTreeSet<Topic>,
-    /// `None` until a resync has completed on this link. Then holds the ring epoch of that resync, the index
-    /// of the sending worker, and the number of workers on the sending node.
+    /// `None` until a resync has completed on this link. After that, it holds the ring epoch of that resync,
+    /// the index of the sending worker, and the number of workers on the sending node.
     completed_resync: Option<(u64, u16, u16)>,
 }
 
@@ -117,7 +118,7 @@ impl RemoteSubscriptions {
         (from, usize::try_from(count).unwrap_or(0))
     }
 
-    /// All patterns, each with its source and subscriber count.
+    /// All announced patterns, each with the source of the announcement and the subscriber count.
     fn all_patterns(&self) -> impl Iterator<Item = (&ChannelName, &AnnouncementSource, i64)> {
         let first = (Topic::Pattern(ChannelName::default()), SOURCE_MIN);
         self.counts.range((Included(first), Unbounded)).filter_map(|((topic, source), count)| match topic {
@@ -138,8 +139,8 @@ impl RemoteSubscriptions {
             recipients.clients += count;
         };
         self.subscribers_of(&topic).for_each(&mut add);
-        // Many nodes have the same patterns. Equal patterns are adjacent in `counts`, so remembering the last
-        // result is enough to match each pattern against the channel only once.
+        // The same pattern is often announced by many nodes. Equal patterns are adjacent in `counts`, so
+        // remembering the last result is enough to match each pattern against the channel only once.
         let mut last: Option<(&ChannelName, bool)> = None;
         for (pattern, source, count) in self.all_patterns().filter(|_| kind == SubscriptionKind::Channel) {
             let cached = last.filter(|(cached, _)| *cached == pattern);

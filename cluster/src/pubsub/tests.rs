@@ -1,6 +1,7 @@
 //! Tests that published messages are routed to the right nodes while links break and the ring changes. Nodes
-//! learn of each other's subscribers from *announcements*. In a *resync*, a worker announces all
-//! subscriptions of its clients again.
+//! learn of each other's subscribers from *announcements*, the messages in which a worker reports its
+//! clients' subscriptions to another node. In a *resync*, a worker announces all subscriptions of its clients
+//! again.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, LazyLock};
@@ -32,7 +33,7 @@ struct Cluster {
     last_link_id: u64,
 }
 
-/// Rings with different members, each with two replicas per slot.
+/// Four rings with different members. Each ring has two replicas per slot.
 static RINGS: LazyLock<[Arc<Ring>; 4]> = LazyLock::new(|| {
     [0, 1, 2, 3].map(|number| {
         let members = (1..=NODES).filter(|id| id % 4 != number).map(|id| RingMember::new(NodeId(id), 4));
@@ -44,7 +45,8 @@ fn routing_view(local_node: NodeId, epoch: u64) -> RoutingView {
     RoutingView { local_node, ring: Arc::clone(&RINGS[usize::try_from(epoch % 4).unwrap()]), epoch }
 }
 
-/// The ID of client `number` of a node. [`worker_of`] assigns each client to one of the node's workers.
+/// The ID of the client with the given `number`. [`worker_of`] assigns each client to one of the node's
+/// workers.
 fn subscriber(number: u8) -> ClientId {
     ClientId(u128::from(number))
 }
@@ -164,8 +166,9 @@ impl Cluster {
         expected
     }
 
-    /// Checks that every node routes a message to each other node that has a subscriber for it. A node is
-    /// exempt while one of its links to the routing node is down or still has announcements in flight.
+    /// Checks that every node routes a message to all other nodes that have a subscriber for that message.
+    /// The check skips a subscriber's node while any link from that node to the routing node is down or still
+    /// has announcements in flight.
     fn assert_no_subscriber_is_missed(&self) {
         for (kind, name) in [SubscriptionKind::Channel, SubscriptionKind::Shard]
             .into_iter()
@@ -257,7 +260,7 @@ proptest! {
     }
 
     #[test]
-    fn messages_round_trip_and_arbitrary_bytes_never_panic(
+    fn messages_round_trip_and_decoding_arbitrary_bytes_never_panics(
         (kind, name) in kind_and_name(),
         (number, delta) in any::<(u64, i32)>(),
         bytes in prop::collection::vec(any::<u8>(), 0..40),

@@ -1,5 +1,5 @@
-//! The order in which a pair of nodes compares its shared slots during anti-entropy. Pairs with a node in
-//! common use different orders.
+//! The order in which a pair of nodes compares its shared slots during anti-entropy. Two pairs that have a
+//! node in common use different orders.
 //!
 //! A node that has missed many rows runs anti-entropy sessions with all other replicas at once. If all of
 //! these sessions went through the slots in the same order, every peer would send the node the same rows. The
@@ -23,9 +23,9 @@ pub(super) const BLOCK_SLOTS: usize = SLOTS_PER_BLOCK as usize;
 /// The block order of one pair of nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct BlockOrder {
-    /// The round in which this pair compares block 0.
+    /// The round in which this pair compares block 0, before it is reduced modulo `round_count`.
     first_round: usize,
-    /// Number of rounds.
+    /// Number of rounds, which equals the number of members of the ring.
     round_count: usize,
 }
 
@@ -100,11 +100,11 @@ mod tests {
     }
 
     #[test]
-    fn slots_are_taken_once_and_in_block_order() {
+    fn take_returns_each_slot_once_and_in_block_order() {
         let (block_order, mut remaining) = (block_order(3, 0, 1), SlotSet::all());
         remaining.remove(2 * SLOTS_PER_BLOCK);
         let first = block_order.take(&mut remaining, 3);
-        // Blocks 2 and 5 are in round 0, because (block + index of node + index of peer) mod 3 is 0 for them.
+        // Blocks 2 and 5 are in round 0, because `(block + index of node + index of peer) % 3` is 0 for them.
         assert_eq!(first.iter().collect::<Vec<_>>(), [1, 2, 3].map(|slot| 2 * SLOTS_PER_BLOCK + slot));
         assert_eq!(remaining.len(), usize::from(SLOTS) - 4);
         let block = block_order.take(&mut remaining, usize::MAX);

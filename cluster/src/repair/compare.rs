@@ -1,9 +1,9 @@
 //! Compares the digests and key lists of two replicas, to decide which ranges to split and which keys to send
 //! in each direction.
 //!
-//! A range is a range of *prefixes*, the first 32 bits of keys' ring positions. To *list* a range means to
-//! read its *key list*, which has the hash, digest and newest version of each key. A *step* is one operation
-//! of limited size on a replica's store.
+//! A key's *prefix* is the first 32 bits of its ring position, and a *range* is an interval of prefixes. To
+//! *list* a range means to read its *key list*, which has the hash, digest and newest version of each key. A
+//! *step* is one operation of limited size on a replica's store.
 
 use std::cmp::Ordering;
 use std::mem;
@@ -20,11 +20,11 @@ use super::work::{
 const SMALL_RANGE_KEYS_MAX: u64 = 8;
 /// Target average number of keys per subrange after a split.
 const KEYS_PER_SUBRANGE: u64 = 4;
-/// If one replica has more than this many times as many keys in a range as the other, nearly all subranges
-/// would differ too, so the range is listed without being split.
+/// If the ratio between the two replicas' key counts in a range exceeds this value, nearly all subranges
+/// would differ, so the range is listed without being split.
 const IMBALANCE_RATIO: u64 = 4;
-/// Target number of keys per subrange when a range has too many keys to be listed in one step. It is below
-/// the limit of a step, because the keys are not distributed exactly evenly.
+/// Target number of keys per subrange when a range has too many keys to be listed in one step. The target is
+/// below the number of keys that fit in a step, because some subranges get more keys than the average.
 const KEYS_PER_LISTED_SUBRANGE: u64 = LISTED_KEYS_MAX as u64 * 7 / 8;
 
 /// The next action for a range whose digests differ.
@@ -104,7 +104,8 @@ fn split_oversized_list_task(task: RangeTask) -> Vec<RangeTask> {
     }
 }
 
-/// The keys that differ, by direction: `pull` from the peer, or `push` to it.
+/// The keys that differ between the two replicas. `pull` holds the keys to fetch from the peer, and `push`
+/// holds the keys to send to the peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Difference {
     pub(super) pull: Vec<KeyRequest>,
@@ -173,9 +174,9 @@ fn diff_lists(ours: &[KeyEntry], theirs: &[KeyEntry]) -> DifferingHashes {
     }
 }
 
-/// A step returns a *page*, which may cover only the beginning of the requested `ranges`. Returns the ranges
-/// that the page covers, and the remaining ones. `next` is where the page ends, or `None` if it covers
-/// everything.
+/// Divides the requested `ranges` into those that a page covers and those that remain. A *page* is the output
+/// of one step. Its size is limited, so it may cover only the beginning of `ranges`. `next` is where the page
+/// ends, or `None` if it covers everything.
 pub(super) fn split_at_page_end(
     ranges: &[PrefixRange],
     next: Option<PageEnd>,
@@ -247,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_ranges_are_skipped_and_others_split_by_key_count() {
+    fn an_equal_range_is_skipped_and_a_differing_range_is_split_according_to_its_key_count() {
         assert_eq!(task_for(RANGE, digest_of(7, 9), digest_of(7, 9)), None);
         let parts = |keys| match task_for(RANGE, digest_of(1, keys), digest_of(2, keys)) {
             Some(RangeTask::Split(split)) => split.parts,
@@ -257,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_that_one_side_mostly_lacks_is_listed_without_splitting() {
+    fn a_range_is_listed_without_splitting_if_one_replica_lacks_most_of_its_keys() {
         assert_eq!(
             task_for(RANGE, digest_of(0, 0), digest_of(2, 50_000)),
             Some(RangeTask::List(RANGE, 50_000))
@@ -291,7 +292,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn batches_preserve_all_tasks_and_fit_in_a_step(tasks in tasks()) {
+        fn batching_preserves_all_tasks_and_each_batch_fits_in_a_step(tasks in tasks()) {
             let (mut splits, mut lists) = (Vec::new(), Vec::new());
             for batch in batches(tasks.iter().copied()) {
                 match batch {

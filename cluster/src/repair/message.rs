@@ -27,13 +27,15 @@
 //! RepairSlots     6 | count u16 × { first slot u16 | last slot u16 }
 //! ```
 //!
-//! - A range covers *prefixes*, the first 32 bits of keys' ring positions. It is encoded as two varints: the
-//!   gap from the end of the previous range in the message (modulo 2^32; from 0 for the first), and the
-//!   length.
+//! - A key's *prefix* is the first 32 bits of its ring position, and a range is an interval of prefixes. A
+//!   range is encoded as two varints: its distance from the end of the previous range in the message (modulo
+//!   2^32), and its length. The distance of the first range is measured from 0.
 //! - A key request is `range | count u16 × hash u64`. A hash identifies a key.
-//! - An element ID identifies an element of a collection: `kind u8 | big-endian u128`.
+//! - An element ID identifies an element of a collection: `kind u8 | big-endian u128`. The elements of a
+//!   large collection are grouped into *buckets*, each of which has its own digest.
 //! - An optional field is the byte 0, or the byte 1 followed by the field.
-//! - A key entry is `hash u64 | digest u64 | version | is large u8`.
+//! - A key entry summarizes one key: `hash u64 | digest u64 | version | is large u8`. The last field is 1 if
+//!   the key holds a large collection.
 //! - A page end says where an output stops if it could not cover all requested ranges. It is optional, and
 //!   consists of `range index u16 | prefix varint`.
 //! - A key record is the database number (`u8`), then the key and the record, each as a varint length
@@ -56,11 +58,12 @@ use crate::wire::{Malformed, Reader, put_count, put_option, put_varint};
 /// the 16,384 slots form at most 8,192 runs.
 const RUNS_MAX: usize = 8_192;
 
-/// Why a peer rejected a request.
+/// Why a peer rejected a request. In the error messages, "its" refers to the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RepairRejection {
-    /// In the peer's ring, either the peer or the requester is not a replica of a requested slot.
-    #[error("in its ring, the two nodes are not both replicas of the slot")]
+    /// According to the peer's copy of the ring, either the peer or the requester is not a replica of a
+    /// requested slot.
+    #[error("according to its ring, the two nodes are not both replicas of the slot")]
     NotReplica,
     /// The peer's request queue is full.
     #[error("its request queue is full")]
@@ -158,7 +161,7 @@ impl RepairMessage {
         }
     }
 
-    /// Decodes a message that spans all of `bytes`. The memory that it allocates is proportional to the
+    /// Decodes a message that occupies all of `bytes`. The memory that it allocates is proportional to the
     /// length of `bytes`.
     pub fn decode(bytes: &[u8]) -> Result<RepairMessage, Malformed> {
         let mut reader = Reader::new(bytes);
@@ -300,7 +303,8 @@ fn put_u64_list(out: &mut Vec<u8>, numbers: &[u64]) {
     numbers.iter().for_each(|&number| put_u64(out, number));
 }
 
-/// Decodes a `KeyRequest` of at most `remaining` hashes, and subtracts their number from `remaining`.
+/// Decodes a `KeyRequest` of at most `remaining` hashes, and subtracts the number of decoded hashes from
+/// `remaining`.
 fn read_key_request(
     reader: &mut Reader<'_>,
     ranges: &mut RangeDeltaCodec,

@@ -1,7 +1,7 @@
 //! Anti-entropy with Merkle trees (DeCandia et al. 2007, section 4.7): the replicas of a slot converge
 //! without any client reads or writes.
 //!
-//! Every pair of nodes that share slots compares those slots in a *session*, once per
+//! Any two nodes that share slots form a *pair*, and compare those slots in a *session*, once per
 //! [`interval`](RepairConfig::interval). A slot is compared sooner if it is [marked for
 //! repair](gyre_storage::Store::marked_slots), which happens when a hint for one of its keys had to be
 //! dropped. The store maintains digests of ranges of ring positions. The nodes compare these digests, then
@@ -9,18 +9,19 @@
 //! of a large collection are grouped into *buckets*: the nodes compare a digest of each bucket, and send only
 //! the buckets that differ.
 //!
-//! Unlike in Dynamo, the digest of a range is a sum of strong hashes, not a hash of hashes. Any range can
-//! therefore be compared, whatever the shape and depth of either tree, and the replicas need not exchange
-//! their trees level by level. An attacker could hide a difference between replicas by crafting keys whose
-//! hashes cancel out in the sum. That is acceptable, because anyone who can write keys can do more harm by
-//! simply deleting data.
+//! Unlike in Dynamo, the digest of a range is the sum of the hashes of its keys, not a hash of the digests of
+//! its subranges. Any range can therefore be compared, whatever the shape and depth of either tree, and the
+//! replicas need not exchange their trees level by level. An attacker could hide a difference between
+//! replicas by crafting keys whose hashes cancel out in the sum. That is acceptable, because anyone who can
+//! write keys can do more harm by simply deleting data.
 //!
 //! A hash of both node IDs selects one node of each pair as the *initiator*. Only the initiator starts
 //! sessions, so a pair runs one session at a time. A session consists of *steps*: single operations on the
 //! store of either node ([`RepairWork`]), such as computing digests or merging records. The other node
 //! [serves](serve) each step that the initiator requests, and keeps no state between steps. The initiator
-//! keeps only the ranges along one depth-first path through the tree, and the records of one step. One token
-//! bucket per node limits the rate of all steps: those of its own sessions, and those that it serves.
+//! needs little memory: it traverses the tree depth first, and holds only the ranges that are pending along
+//! the current path and the records of one step. One token bucket per node limits the rate of all steps:
+//! those of the sessions that the node initiates, and those that it serves for its peers.
 //!
 //! A [session](session) processes the slots in *portions*: groups of slots with a limited number of keys.
 //! When a portion is complete, its slots are *verified* as of the time at which the portion started: both
@@ -28,7 +29,8 @@
 //! valid if a later portion fails, and are persisted across restarts.
 //!
 //! A slot can also be marked for repair on a node that is not one of its replicas, because the node acted as
-//! a fallback for them. The node then [hands off](orphan_handoff) its rows of that slot to the replicas.
+//! a fallback for one of those replicas. The rows that the node holds in that slot are *orphaned*, and the
+//! node [hands them off](orphan_handoff) to the replicas.
 //!
 //! [`Repair`] is a pure state machine. The shell calls [`tick`](Repair::tick) periodically (see
 //! [`next_tick_delay`](Repair::next_tick_delay)), passes in messages and the results of effects, and performs
@@ -77,8 +79,8 @@ use serve::ServeQueue;
 
 /// Default interval between the anti-entropy sessions of a pair of nodes.
 pub const REPAIR_INTERVAL_DEFAULT: Duration = Duration::from_secs(600);
-/// Default number of records per second that a node sends and receives for anti-entropy. Hinted handoff has
-/// the same default rate.
+/// Default limit on the number of records per second that a node sends and receives for anti-entropy. Hinted
+/// handoff has the same default rate.
 pub const REPAIR_RATE_DEFAULT: u32 = 2_000;
 /// How often the list of slots that are marked for repair is read from the store.
 const MARKS_READ_INTERVAL: Duration = Duration::from_secs(5);
@@ -93,7 +95,8 @@ pub struct RepairConfig {
     /// The ID of this process. It changes on every restart.
     pub process_id: u64,
     /// The actor ID under which this process writes counter and sibling cells. The handoff of orphaned rows
-    /// does not delete records with such cells.
+    /// does not delete records that have a cell of this process, because the process computes the cell's next
+    /// row from its local copy.
     pub actor: u64,
     /// Interval between the sessions of a pair. If zero, sessions run only on request and for slots marked
     /// for repair.
@@ -148,8 +151,9 @@ pub enum RepairEffect {
     /// Delete these records, which this node held as a fallback and has now handed off to their replicas
     /// ([`Store::delete_fallback_rows`](gyre_storage::Store::delete_fallback_rows)). No result is expected.
     DeleteRecords(Vec<KeyRecord>),
-    /// Persist these encoded [`VerifiedTimes`]. Every row that was committed earlier must become durable no
-    /// later than they do. Pass the result to [`Repair::on_saved`].
+    /// Persist these encoded [`VerifiedTimes`]. They must not become durable before the rows that were
+    /// committed earlier, because after a crash they would then claim that this node holds rows that it has
+    /// lost. Pass the result to [`Repair::on_saved`].
     Save(Vec<u8>),
     /// Log that a session has ended.
     SessionEnded {
@@ -160,14 +164,14 @@ pub enum RepairEffect {
     },
 }
 
-/// The mark on a slot that is marked for repair.
+/// What this node knows about the repair mark of one slot.
 #[derive(Clone, Copy, Debug)]
 struct RepairMark {
-    /// The timestamp that is stored with the mark: that of the newest row that some node has missed.
+    /// The timestamp of the newest row that some replica has missed. It is stored with the mark.
     missed_hlc: Hlc,
-    /// When the mark was first read from the store with this timestamp: `seen_hlc` by the hybrid logical
-    /// clock, and `seen_at` by the monotonic clock. The rows that caused the mark were stored before then, so
-    /// any comparison of the slot that starts later covers them.
+    /// When this node first read the mark, with its current `missed_hlc`, from the store. `seen_hlc` is that
+    /// time on the hybrid logical clock, and `seen_at` is the same time on the monotonic clock. The rows that
+    /// caused the mark were stored before then, so any comparison of the slot that starts later covers them.
     seen_hlc: Hlc,
     seen_at: MonoMicros,
 }
@@ -237,7 +241,8 @@ impl Repair {
         repair
     }
 
-    /// Sets the ring. Aborts the sessions with peers whose shared slots have changed.
+    /// Sets the ring. If the slots that this node shares with a peer have changed, the session with that peer
+    /// is aborted.
     pub fn set_ring(&mut self, now: MonoMicros, ring: Arc<Ring>, effects: &mut Vec<RepairEffect>) {
         if Arc::ptr_eq(&ring, &self.ring) {
             return;
@@ -332,7 +337,8 @@ impl Repair {
     }
 
     /// Like [`request`](Repair::request), but also asks the other live replicas of `slots` to compare those
-    /// slots with each other. Returns the number of live replicas, including this node if it is one.
+    /// slots with each other. Returns the number of live nodes that are replicas of any of `slots`, which may
+    /// include this node.
     pub fn request_everywhere(&mut self, slots: &SlotSet, effects: &mut Vec<RepairEffect>) -> usize {
         let mut replicas: BTreeSet<NodeId> = BTreeSet::new();
         slots.iter().for_each(|slot| replicas.extend(self.ring.replicas(slot)));
@@ -345,7 +351,7 @@ impl Repair {
         count
     }
 
-    /// Total bytes of messages received since the process started.
+    /// Total size of the anti-entropy messages received since the process started, in bytes.
     #[must_use]
     pub fn bytes_received(&self) -> u64 {
         self.totals.bytes_received
@@ -354,7 +360,7 @@ impl Repair {
     /// Handles a message from the peer `from`.
     ///
     /// # Errors
-    /// Returns [`Malformed`], and changes nothing, if `bytes` do not decode.
+    /// Returns [`Malformed`], and changes nothing, if `bytes` cannot be decoded.
     pub fn receive(
         &mut self,
         now: MonoMicros,
@@ -382,9 +388,9 @@ impl Repair {
                     self.verified.record(from, &runs, clock);
                     self.needs_save = true;
                     if pair.requested_slots.is_empty() {
-                        // All requested slots are done. Save at once: an operator who requested the repair
-                        // may be waiting for it, and a slot counts as verified only once its time is
-                        // persisted.
+                        // All requested slots are done. Save the verified times at once: an operator who
+                        // requested the repair may be waiting for it, and a slot counts as verified only once
+                        // its verified time is persisted.
                         self.save_at = now;
                     }
                 }

@@ -1,5 +1,6 @@
-//! Handoff of orphaned rows: the rows of slots that are marked for repair on a node that does not replicate
-//! those slots.
+//! Handoff of orphaned rows. A slot can be marked for repair on a node that is not one of the slot's
+//! replicas. The rows that the node holds in that slot are then *orphaned*, and the node must pass them on to
+//! the replicas.
 //!
 //! Such a mark arises in two cases: the node acted as a fallback for replicas that were down, but had no
 //! space to store a hint; or it coordinated a write and could not ask any node to hold a hint. The rows that
@@ -11,10 +12,12 @@
 //! to mark the slots for repair, so that the replicas run anti-entropy with each other even if this node
 //! fails, and then clears its own marks.
 //!
-//! The handoff starts once all replicas of a slot are up, except expired members, which will rejoin empty
-//! and get the rows from the other replicas. As in [hinted handoff](crate::hints), a record is not deleted if
-//! it has a counter or sibling cell of this process, because the process computes the next row of such a cell
-//! from its local copy. A later handoff may send such a record again, which is harmless.
+//! The handoff starts once all replicas of a slot are up. It does not wait for expired members, because they
+//! will rejoin empty and get the rows from the other replicas.
+//!
+//! As in [hinted handoff](crate::hints), a record is not deleted if it has a counter or sibling cell that was
+//! written by this node's current process, because the process computes the next row of such a cell from its
+//! local copy. A later handoff may send such a record again, which is harmless.
 
 use std::time::Duration;
 
@@ -30,12 +33,14 @@ use crate::actor::has_own_cell;
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
-/// Timeout of a handoff, which restarts whenever records or marks are sent to a replica.
+/// How long a handoff may go without progress before it is aborted. The timer restarts whenever records or
+/// marks are sent to a replica.
 const HANDOFF_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause after a failed handoff.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// The operation whose result a handoff is waiting for.
+/// The *step* of a handoff: the operation, on this node's store or on a replica's, whose result the handoff
+/// is waiting for.
 #[derive(Debug)]
 enum HandoffStep {
     Idle,
@@ -69,13 +74,15 @@ pub(super) struct OrphanHandoff {
     /// The listed keys whose records have not been read yet.
     requests: TransferQueue,
     step: HandoffStep,
+    /// The request ID of the outstanding step.
     id: u64,
     /// The peer whose reply is outstanding; `None` for a local step.
     awaited_peer: Option<NodeId>,
     pub(super) deadline: MonoMicros,
 }
 
-/// A sorted replica set and its marked slots.
+/// A sorted list of replicas, and the marked slots that have those replicas, each with the timestamp of its
+/// repair mark.
 type SlotGroup = (Vec<NodeId>, Vec<(Slot, Hlc)>);
 
 impl OrphanHandoff {
@@ -218,8 +225,8 @@ impl Repair {
     }
 
     /// Sends `entries` to the replica at `replica_index`. If that index is past the last replica, all
-    /// replicas have the records, so this deletes them locally instead, except those with a cell of this
-    /// process.
+    /// replicas have the records, so this function deletes the local copies instead. It keeps the records
+    /// that have a counter or sibling cell written by this process.
     fn send_to_replica(
         &mut self,
         now: MonoMicros,
@@ -244,7 +251,8 @@ impl Repair {
     }
 
     /// Asks the replica at `replica_index` to mark the slots for repair. If that index is past the last
-    /// replica, this ends the handoff and clears the local marks instead.
+    /// replica, all replicas have marked the slots, so this function ends the handoff and clears the local
+    /// marks instead.
     fn mark_on_replica(&mut self, now: MonoMicros, replica_index: usize, effects: &mut Vec<RepairEffect>) {
         let Some(handoff) = &mut self.orphan_handoff else { return };
         handoff.deadline = now + HANDOFF_TIMEOUT;

@@ -44,15 +44,17 @@ pub(super) struct Pair {
     pub(super) outstanding: Option<OutstandingStep>,
     /// After a failed session, no new session starts before this time.
     pub(super) paused_until: MonoMicros,
+    /// Number of consecutive failed sessions.
     pub(super) failures: u32,
     pub(super) last_error: Option<RepairError>,
     /// When the peer was last asked to start a session for `requested_slots`.
     pub(super) session_requested_at: Option<MonoMicros>,
-    /// When a session last finished comparing a group of slots, so that they were known to be in sync.
+    /// When a session last finished bringing a group of slots in sync.
     pub(super) verified_at: Option<MonoMicros>,
     pub(super) completed_sessions: u64,
-    /// Approximate number of keys in each group of slots (*portion*) that the next session compares together.
-    /// It shrinks after a timeout, and grows again after a completed session.
+    /// A session compares the slots in groups called *portions*. This is the target number of keys per
+    /// portion for the next session. The target shrinks after a timeout, and grows again after a completed
+    /// session.
     pub(super) portion_keys_max: u64,
 }
 
@@ -86,8 +88,8 @@ impl Pair {
         }
     }
 
-    /// Schedules `slots` to be compared as soon as possible, except those that the running session has yet to
-    /// start on.
+    /// Schedules `slots` to be compared as soon as possible. Slots that are still queued in the running
+    /// session are left out, because that session will compare them anyway.
     pub(super) fn request(&mut self, slots: &SlotSet) {
         let before = self.requested_slots.len();
         let mut slots = slots.clone();
@@ -120,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_pair_has_one_initiator_and_each_node_initiates_about_half() {
+    fn each_pair_has_one_initiator_and_each_node_is_the_initiator_in_about_half_of_its_pairs() {
         let nodes: Vec<NodeId> = (1..=60u64).map(|n| NodeId(n.wrapping_mul(0xd134_2543_de82_ef95))).collect();
         for &node in &nodes {
             let others = nodes.iter().filter(|&&other| other != node);
@@ -128,7 +130,7 @@ mod tests {
                 .inspect(|&&other| assert_ne!(is_initiator(node, other), is_initiator(other, node)))
                 .filter(|&&other| is_initiator(node, other));
             let initiated = initiated.count();
-            assert!((15..=45).contains(&initiated), "{initiated} of 59");
+            assert!((15..=45).contains(&initiated), "the node is the initiator in {initiated} of 59 pairs");
         }
     }
 }

@@ -3,14 +3,17 @@
 
 use crate::time::MonoMicros;
 
-/// Cost of sending or storing a record, in tokens. The configured rate is in records per second, so this cost
-/// is the unit for the two cheaper operations below.
+/// Cost of sending or storing a record, in tokens. The configured rate is in records per second, so the
+/// bucket gains `rate * RECORD_COST` tokens per second. A record costs several tokens so that the two cheaper
+/// operations below can cost a fraction of a record.
 const RECORD_COST: i64 = 64;
-/// Cost of adding a key to a key list, which requires reading the key from the store.
+/// Cost of including a key in the list of keys that two replicas compare, which requires reading the key from
+/// the store.
 const KEY_COST: i64 = 8;
 /// Cost of comparing one subrange of the ring, which requires reading a few Merkle digests.
 const SUBRANGE_COST: i64 = 1;
-/// The bucket's capacity is `rate / BURST_DIVISOR` records, which limits the burst after a pause.
+/// The bucket holds at most the tokens for `rate / BURST_DIVISOR` records, which limits the burst after an
+/// idle period.
 const BURST_DIVISOR: i64 = 10;
 const MICROS_PER_SECOND: i64 = 1_000_000;
 
@@ -71,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn large_steps_do_not_exceed_the_rate() {
+    fn the_average_rate_is_kept_even_if_each_step_exceeds_the_bucket_capacity() {
         let mut rate_limiter = RateLimiter::new(1_000, MonoMicros(0));
         let mut sent = 0;
         for ms in 1..=10_000u64 {
@@ -80,7 +83,7 @@ mod tests {
                 sent += 256;
             }
         }
-        assert!((9_700..=10_400).contains(&sent), "ten seconds at 1,000 records/s: {sent}");
+        assert!((9_700..=10_400).contains(&sent), "{sent} records were sent in ten seconds at 1,000/s");
     }
 
     #[test]
@@ -92,6 +95,6 @@ mod tests {
             rate_limiter.charge_records(10);
             sent += 10;
         }
-        assert_eq!(sent, 100, "the burst is limited to 100 ms of tokens");
+        assert_eq!(sent, 100, "the burst is limited to the tokens that accumulate in 100 ms");
     }
 }

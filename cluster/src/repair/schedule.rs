@@ -1,8 +1,8 @@
 //! Starts anti-entropy sessions when they are due, advances them, and ends them.
 //!
-//! Of each pair of nodes that share slots, one node, the *initiator*, runs the sessions. A session consists
-//! of *steps*, which are single operations on the store of either node. A slot is *verified* with a peer as
-//! of a certain time if both nodes hold every row that either held at that time.
+//! Two nodes that share slots form a *pair*. One of the two, the *initiator*, runs the pair's sessions. A
+//! session consists of *steps*, which are single operations on the store of either node. A slot is *verified*
+//! with a peer as of a certain time if both nodes hold every row that either held at that time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,8 +20,9 @@ use crate::time::MonoMicros;
 
 /// Maximum number of concurrent sessions that a node initiates.
 const SESSIONS_MAX: usize = 4;
-/// How long a session waits for the result of a step. The timeout is long because a step may have to rehash
-/// many keys, and may wait in the queue of a peer that is busy with requests from other nodes.
+/// How long a session waits for the result of a step. The timeout is long because a step may have to
+/// recompute the outdated Merkle digests of many keys, and may wait in the queue of a peer that is busy with
+/// requests from other nodes.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a node repeats its request that the initiator start a session. The initiator may have ignored
 /// the request, because its ring did not yet show that the two nodes share the slots.
@@ -52,7 +53,7 @@ impl Repair {
         if self.is_throttled { TICK_INTERVAL_BUSY } else { TICK_INTERVAL_IDLE }
     }
 
-    /// Resumes all work that waits only for the rate limiter.
+    /// Continues all work that is not waiting for the result of a step, as far as the rate limiter allows.
     pub(super) fn resume(&mut self, now: MonoMicros, clock: Hlc, effects: &mut Vec<RepairEffect>) {
         self.serve_queued_steps(now, clock, effects);
         self.is_throttled = self.serve_queue.is_throttled();
@@ -97,7 +98,8 @@ impl Repair {
             if !slots.is_empty() {
                 let block_order = BlockOrder::new(self.config.node, peer, self.ring.members());
                 // Random number generators whose seeds differ in only a few bits start with similar numbers,
-                // so different pairs would shuffle their steps alike. `fork` avoids that.
+                // so different pairs would compare their ranges in a similar order. `fork` avoids that,
+                // because it derives a new generator with a well-mixed seed.
                 let rng = fastrand::Rng::with_seed(self.config.node.0 ^ peer.0.rotate_left(32)).fork();
                 pair.session = Some(RepairSession::new(slots, block_order, rng, pair.portion_keys_max, now));
                 running += 1;
@@ -105,8 +107,8 @@ impl Repair {
         }
     }
 
-    /// For each pair that has requested slots and whose initiator is the peer, asks the peer to start a
-    /// session for those slots.
+    /// Asks peers to start sessions. This is necessary for a pair in which slots are waiting to be compared
+    /// (`requested_slots`) and in which the peer, not this node, is the initiator.
     fn request_sessions(&mut self, now: MonoMicros, effects: &mut Vec<RepairEffect>) {
         let is_due = |pair: &Pair| {
             let is_retry_due =

@@ -13,7 +13,7 @@ use super::{Repair, RepairEffect, Requester, WorkId};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
-/// Maximum number of concurrent steps.
+/// Maximum number of steps that this node runs for its peers at the same time.
 const RUNNING_MAX: usize = 4;
 /// Maximum number of queued steps of all peers together.
 const WAITING_MAX: usize = 1_024;
@@ -73,8 +73,8 @@ impl Repair {
     }
 
     /// Whether `from` may request `work`. Only another replica of a slot may read the slot's rows. Any member
-    /// of the ring may send rows of this node's slots, or mark those slots for repair, because that member
-    /// may have acted as a fallback for them.
+    /// of the ring may send rows for the slots of which this node is a replica, or mark those slots for
+    /// repair, because any member may have stored such rows as a fallback.
     fn is_authorized(&self, from: NodeId, work: &RepairWork) -> bool {
         match work {
             RepairWork::Merge(_) | RepairWork::Mark(_) => {

@@ -2,10 +2,12 @@
 //! differ. The node that runs the session is the *initiator*. It proceeds in *steps*: operations of limited
 //! size on its own store, on the peer's store, or on both.
 //!
-//! The slots are processed in groups called *portions*. For each portion, both sides compute the Merkle
-//! digests of its ranges. Ranges that differ are split and compared again, depth first, until they hold only
-//! a few keys. Both sides then list those keys. If a key differs, the side with the newer version sends it
-//! first.
+//! The slots are processed in groups called *portions*. Both sides compute the Merkle digests of the ranges
+//! of ring positions that a portion covers. Ranges that differ are split and compared again, depth first,
+//! until they hold only a few keys. Both sides then *list* those keys, that is, report the hash, digest and
+//! newest version of each. The output of one step is limited in size, and is called a *page*. If a key
+//! differs, the side with the newer version sends its record. If the receiver has rows of that key that the
+//! sender lacks, it sends its own record back.
 //!
 //! The subranges that differ after a split are processed in random order, because one of the two nodes may be
 //! comparing the same slots with a third node. If both sessions used the same order, a node that lacks rows
@@ -30,11 +32,13 @@ use super::work::{
 };
 use crate::time::MonoMicros;
 
-/// Number of slots in the first portion. Later portions are sized by the number of keys per slot, but always
-/// lie within one [block](super::block_order) of the ring.
+/// Number of slots in the first portion. The size of each later portion is computed from the number of keys
+/// per slot in the portion before it. A portion always lies within one [block](super::block_order) of
+/// consecutive slots.
 const FIRST_PORTION_SLOTS: usize = 256;
-/// Bounds of the target number of keys per portion. The target limits how many keys either side may have to
-/// rehash in one step. It starts at the maximum, and is reduced after a session times out.
+/// Bounds of the target number of keys per portion. The target limits the duration of a step, in which either
+/// side may have to hash all keys of the portion again to bring its Merkle digests up to date. The target
+/// starts at the maximum, and is reduced after a session times out.
 pub(super) const PORTION_KEYS_MAX: u64 = 1 << 16;
 pub(super) const PORTION_KEYS_MIN: u64 = 1 << 10;
 
@@ -90,7 +94,7 @@ pub(super) enum NextAction {
     /// These slots are in sync as of `clock`. Notify the peer.
     Verified {
         runs: Vec<SlotRun>,
-        /// A time before either side read its rows.
+        /// A time at which neither side had started to read the rows of these slots.
         clock: Hlc,
         /// The ID of the peer's process.
         process_id: u64,
@@ -99,9 +103,10 @@ pub(super) enum NextAction {
     Done,
 }
 
-/// The outstanding step. To *pull* records, the session runs `Fetch` on the peer and then `Store` locally. To
-/// *push* them, it runs `Load` locally and then `Send` to the peer. If the receiver has rows of a key that
-/// the sender lacks, the key is sent back in a *second round* (see [`TransferQueue`]).
+/// The outstanding step. To *pull* records, the session reads them on the peer (`Fetch`) and then stores them
+/// locally (`Store`). To *push* records, it reads them locally (`Load`) and then sends them to the peer
+/// (`Send`). If the receiver has rows of a key that the sender lacks, the key is sent back in a *second
+/// round* (see [`TransferQueue`]).
 #[derive(Debug)]
 enum PendingStep {
     Idle,
@@ -110,11 +115,11 @@ enum PendingStep {
         ours: Option<Vec<RangeDigest>>,
         theirs: Option<Vec<RangeDigest>>,
     },
-    /// The initiator lists its keys first, and then asks the peer only for the ranges that fit in its own
-    /// page of key lists.
+    /// The initiator lists its own keys of `ranges`. The resulting page may cover only some of these ranges.
     ListLocal {
         ranges: Vec<PrefixRange>,
     },
+    /// The peer lists its keys of the ranges that the initiator's page covered.
     ListRemote {
         ranges: Vec<PrefixRange>,
         ours: Vec<Vec<KeyEntry>>,
@@ -125,11 +130,12 @@ enum PendingStep {
         ranges: Vec<PrefixRange>,
         theirs: Vec<Vec<KeyEntry>>,
     },
-    /// Both sides compute the bucket digests of a large collection.
+    /// Both sides compute a digest of each *bucket* (group of elements) of a large collection.
     BucketDigests {
         key: LargeKey,
         other_side_digests: Option<BucketDigests>,
     },
+    /// One side reads a page of the elements of a large collection, which are then sent to the other side.
     Elements(ElementsRequest),
     Fetch {
         requests: Vec<KeyRequest>,
@@ -156,15 +162,17 @@ struct Portion {
     /// The local clock (`clock`) and the peer's (`peer_clock`), each taken before that side read any rows.
     clock: Hlc,
     peer_clock: Option<Hlc>,
-    /// A stack of pending batches.
+    /// A stack of the ranges that have yet to be split or listed, grouped into batches that each fit in one
+    /// step.
     pending_batches: Vec<Batch>,
     pulls: TransferQueue,
     pushes: TransferQueue,
     /// A stack of large collections that differ.
     large_keys: Vec<LargeKey>,
-    /// Pending element transfers of the current large collection: `true` for a pull, `false` for a push.
+    /// The pending transfers of elements of the large collection that is being repaired. The flag is `true`
+    /// for a pull and `false` for a push.
     element_transfers: Vec<(ElementsRequest, bool)>,
-    /// The approximate number of keys in the portion, from which the next portion is sized.
+    /// The approximate number of keys in the portion, from which the size of the next portion is computed.
     key_count: u64,
 }
 
@@ -177,17 +185,20 @@ pub(super) struct RepairSession {
     rng: fastrand::Rng,
     total_slots: usize,
     portion: Option<Portion>,
+    /// The maximum number of slots in the next portion.
     portion_slots: usize,
     portion_keys_max: u64,
     step: PendingStep,
+    /// The ID of the peer's process, from its first reply. Another ID in a later reply means that the peer
+    /// has restarted.
     process_id: Option<u64>,
     pub(super) stats: TransferStats,
     pub(super) started_at: MonoMicros,
 }
 
 impl RepairSession {
-    /// Starts a session over `slots`, in `block_order` and in portions of about
-    /// `portion_keys_max` keys. `rng` shuffles the steps within a portion.
+    /// Starts a session over `slots`, in `block_order` and in portions of about `portion_keys_max` keys.
+    /// `rng` randomizes the order in which the differing ranges of a portion are processed.
     pub(super) fn new(
         slots: SlotSet,
         block_order: BlockOrder,
@@ -210,7 +221,7 @@ impl RepairSession {
         }
     }
 
-    /// The number of completed slots, and the total.
+    /// The number of completed slots, and the total number of slots in the session.
     pub(super) fn progress(&self) -> (usize, usize) {
         let in_progress = self.portion.as_ref().map_or(0, |portion| portion.slots.len());
         (self.total_slots - self.remaining.len() - in_progress, self.total_slots)
@@ -223,7 +234,7 @@ impl RepairSession {
     }
 
     /// The slots not yet assigned to a portion. Their comparison has not started, so it will cover every row
-    /// that they hold now.
+    /// that exists in these slots now.
     pub(super) fn remaining(&self) -> &SlotSet {
         &self.remaining
     }
@@ -409,8 +420,8 @@ impl RepairSession {
             }
             (PendingStep::ListAgain { ranges, theirs }, WorkOutput::Keys { lists, next }) => {
                 if let Some(next) = next {
-                    // After concurrent writes, the list no longer fits in one page, so retry with smaller
-                    // ranges.
+                    // Concurrent writes have added keys, and the local key lists no longer fit in one page.
+                    // Retry with smaller ranges.
                     let (covered, rest) = split_at_page_end(&ranges, Some(next));
                     self.requeue_ranges(rest);
                     self.requeue_ranges(covered);
@@ -497,7 +508,8 @@ impl RepairSession {
         portion.element_transfers = vec![(request.clone(), is_local_smaller), (request, !is_local_smaller)];
     }
 
-    /// Queues the elements that did not fit in the page as the next transfer.
+    /// If some of the requested elements did not fit in the last page, queues a transfer of those elements,
+    /// which runs next.
     fn requeue_elements(
         &mut self,
         request: ElementsRequest,

@@ -11,12 +11,12 @@ use super::session::{RepairError, TransferStats};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
-/// Monotonic counters since the process started.
+/// Cumulative counts of the anti-entropy work that this node has done since its process started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RepairTotals {
     /// Sessions that this node initiated and completed.
     pub completed: u64,
-    /// Sessions that this node initiated and aborted.
+    /// Sessions that this node initiated and that were aborted.
     pub failed: u64,
     /// Rows sent to peers.
     pub rows_sent: u64,
@@ -84,8 +84,8 @@ pub struct PairStatus {
     pub failures: u32,
     /// Why the last session was aborted, if it was.
     pub error: Option<RepairError>,
-    /// Milliseconds since the comparison of any slot with `peer` last completed; `None` if none has completed
-    /// since this process started.
+    /// Milliseconds since this node and `peer` last finished comparing a slot; `None` if they have not
+    /// finished any slot since this process started.
     pub verified_ms_ago: Option<u64>,
     /// The oldest verified time among the shared slots, and the slot that has it. [`Hlc::ZERO`] means that
     /// the slot has never been compared with `peer`.
@@ -105,14 +105,16 @@ pub struct RepairStatus {
 }
 
 impl RepairStatus {
-    /// The oldest verified time with any peer, and its slot; `None` if there are no other replicas.
+    /// The oldest verified time among all peers and slots, and the slot that has this time; `None` if this
+    /// node shares no slots with any peer.
     pub fn oldest(&self) -> Option<(Hlc, Slot)> {
         self.pairs.iter().map(|pair| pair.oldest).min()
     }
 }
 
 impl Repair {
-    /// Returns a snapshot of the state. Scans every slot, so do not call it many times per second.
+    /// Returns a snapshot of the state. This function scans every slot, so do not call it many times per
+    /// second.
     pub fn status(&self, now: MonoMicros) -> RepairStatus {
         let ms_since = |since: MonoMicros| now.micros_since(since) / 1_000;
         let mut totals = self.totals;

@@ -1,5 +1,6 @@
 //! The queue of keys that an anti-entropy session still has to transfer in one direction between its two
-//! nodes. The session takes a limited number of keys from the queue for each of its steps.
+//! nodes. A session consists of *steps*, each of which is one request and its response. For each step, the
+//! session takes a limited number of keys from the queue.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -10,10 +11,10 @@ use super::work::{KeyRecord, KeyRequest, PageEnd, RECORDS_MAX};
 
 /// Keys to transfer in one direction. A key is transferred in at most two rounds. In the first round, the
 /// node with the newer version of the key sends its rows. If the receiver has rows of that key that the
-/// sender lacks, it sends its own rows back in the second round.
+/// sender lacks, the receiver sends those rows back in the second round.
 #[derive(Debug, Default)]
 pub(super) struct TransferQueue {
-    /// Each request, with whether it belongs to the second round.
+    /// The queued requests, each with a flag that is `true` if the request belongs to the second round.
     requests: VecDeque<(KeyRequest, bool)>,
 }
 
@@ -33,8 +34,8 @@ impl TransferQueue {
         requests.into_iter().rev().for_each(|request| self.requests.push_front((request, is_second_round)));
     }
 
-    /// Takes the keys for the next step, all from the same round, and returns them together with whether they
-    /// belong to the second round. Returns `None` if the queue is empty.
+    /// Takes the keys for the next step, all from the same round, and returns them with a flag that is `true`
+    /// for the second round. Returns `None` if the queue is empty.
     pub(super) fn take(&mut self) -> Option<(Vec<KeyRequest>, bool)> {
         let &(_, is_second_round) = self.requests.front()?;
         let (mut taken, mut capacity) = (Vec::new(), RECORDS_MAX);
@@ -52,8 +53,8 @@ impl TransferQueue {
     }
 }
 
-/// The requests for the keys that still have to be fetched, after `requests` were answered with a page of
-/// records that contains `entries` and ends at `next`.
+/// Returns requests for the keys in `requests` that still have to be fetched. The response to `requests` was
+/// one page of records, which contains `entries` and ends at `next`.
 pub(super) fn remaining_requests(
     requests: &[KeyRequest],
     next: Option<PageEnd>,

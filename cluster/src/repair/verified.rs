@@ -1,17 +1,18 @@
-//! *Verified times*, which record how recently anti-entropy has synchronized this node with each peer. The
-//! verified time of a slot and a peer is a timestamp such that both nodes now hold every row of the slot that
-//! either of them held before that timestamp.
+//! *Verified times*, which record how recently anti-entropy has synchronized this node with each peer. There
+//! is one verified time for each combination of a slot and a peer. Every row of the slot that either of the
+//! two nodes held before that time is now on both nodes.
 //!
-//! The times are persisted as one metadata record:
+//! The times are persisted as one metadata record, with one entry for each peer and *run* (a range of
+//! adjacent slots that have the same verified time):
 //!
 //! ```text
-//! record   version u8 = 1 | count u32 × { node u64 | first slot u16 | last slot u16 | clock u64 }
+//! record   format u8 = 1 | count u32 × { peer u64 | first slot u16 | last slot u16 | verified time u64 }
 //! ```
 //!
 //! To obtain a verified time, both nodes read their hybrid logical clocks when they start to compare the
-//! slot, before either reads its rows. The lower reading is the verified time. It says nothing about rows
-//! that had reached neither node by then, however old their versions are, such as rows that were still in
-//! flight or were waiting on a hint holder.
+//! slot, before either reads its rows. The lower reading is the verified time. A verified time says nothing
+//! about rows that had reached neither node by then, even if those rows have older versions. Examples are
+//! rows that were still in flight, and rows that a hint holder had not delivered yet.
 
 use std::collections::BTreeMap;
 
@@ -42,8 +43,8 @@ impl VerifiedSlot {
     }
 }
 
-/// The verified times of one node. For each peer, a sorted list of maximal runs of adjacent slots with the
-/// same time.
+/// The verified times of one node. For each peer, this holds a sorted list of runs of slots, each with its
+/// verified time. Adjacent runs that have the same time are merged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VerifiedTimes(BTreeMap<NodeId, Vec<(SlotRun, Hlc)>>);
 
@@ -63,7 +64,8 @@ impl VerifiedTimes {
         runs.get(index).filter(|(run, _)| run.first <= slot).map_or(Hlc::ZERO, |&(_, clock)| clock)
     }
 
-    /// The verified times of `slot` with its other replicas; `None` if `node` is not a replica of it.
+    /// The verified times of `slot` between `node` and each of the slot's other replicas. Returns `None` if
+    /// `node` is not a replica of the slot.
     pub fn slot(&self, ring: &Ring, node: NodeId, slot: Slot) -> Option<VerifiedSlot> {
         let others = ring.replicas(slot).iter().copied().filter(|&other| other != node);
         let peers = others.map(|other| (other, self.get(slot, other))).collect();
@@ -89,8 +91,8 @@ impl VerifiedTimes {
         runs.iter().filter_map(|&(run, clock)| Some((clock, first(run)?))).min()
     }
 
-    /// Drops the verified time of every slot and peer for which `node` and the peer are no longer both
-    /// replicas. If the peer later becomes a replica of the slot again, the slot must be compared with it
+    /// Drops the verified time of a slot with a peer unless both `node` and that peer are still replicas of
+    /// the slot. If the peer later becomes a replica of the slot again, the slot must be compared with it
     /// again.
     pub fn retain_replicas(&mut self, ring: &Ring, node: NodeId) {
         for (&peer, runs) in &mut self.0 {

@@ -1,6 +1,6 @@
-//! The storage operations of an anti-entropy session. A session is a sequence of steps, and no step keeps
-//! state for the next. The node that initiated the session either runs a step locally or asks the peer to run
-//! it.
+//! The storage operations of an anti-entropy session. A session is a sequence of steps. Each step is one
+//! self-contained storage operation, so the node that runs it keeps no state between steps. The node that
+//! initiated the session either runs a step locally or asks the peer to run it.
 //!
 //! A *prefix* is the first 32 bits of a key's ring position, and a *range* is a range of prefixes. A *large*
 //! collection is one that is too big to send whole. Its elements are grouped into *buckets*, and only the
@@ -14,22 +14,24 @@ use gyre_storage::{
 
 use super::replica::ReplicaStore;
 
-/// Maximum number of ranges compared in one step, counted before splitting.
+/// Maximum number of [`Split`]s in one step, that is, of ranges whose subranges are compared.
 pub(super) const SPLITS_MAX: usize = 128;
 /// Maximum number of subranges per split.
 pub(super) const PARTS_MAX: u8 = 16;
 /// Maximum number of ranges whose keys are listed in one step.
 pub(super) const LISTS_MAX: usize = 128;
-/// Soft limit on the keys listed in one step: a list never ends between two keys with the same prefix.
+/// Soft limit on the number of keys listed in one step. A list may exceed it, because keys with the same
+/// prefix are always listed together.
 pub(super) const LISTED_KEYS_MAX: usize = 512;
-/// Hard limit on the keys accepted in a peer's list. It is far above the soft limit, because many keys can
-/// share a prefix if a client has deliberately chosen names whose hashes collide.
+/// Hard limit on the number of keys accepted in a peer's list. It is far above the soft limit, because many
+/// keys can share a prefix if a client has deliberately chosen names whose hashes collide.
 pub(super) const KEYS_ACCEPTED_MAX: usize = 64 * LISTED_KEYS_MAX;
 /// Maximum number of records sent in one step.
 pub(super) const RECORDS_MAX: usize = 256;
 /// Maximum number of slots marked for repair in one step.
 pub(super) const MARKS_MAX: usize = 1_024;
-/// Soft limit on the record bytes in one step. A larger record is sent alone.
+/// Soft limit on the total size of the records in one step, in bytes. A record that is larger than this limit
+/// is sent alone.
 pub(super) const BYTES_MAX: usize = 256 << 10;
 /// Soft limit on the memory used by the elements of one step, in bytes.
 const ELEMENTS_BYTES_MAX: usize = 4 << 20;
@@ -56,7 +58,7 @@ pub(super) fn divide_range(range: PrefixRange, count: u64) -> impl Iterator<Item
     (0..count).map(move |index| PrefixRange { from: boundary(index), end: boundary(index + 1) })
 }
 
-/// The summary of one key in the list that [`RepairWork::Keys`] produces.
+/// The summary of one key in the lists that [`RepairWork::Keys`] produces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyEntry {
     /// The hash of the key's database number and name.
@@ -102,11 +104,12 @@ impl KeyRequest {
     }
 }
 
-/// A key with a large collection.
+/// A key that holds a large collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LargeKey {
     /// The range that contains the key.
     pub range: PrefixRange,
+    /// The hash of the key's database number and name.
     pub hash: u64,
 }
 
@@ -114,6 +117,7 @@ pub struct LargeKey {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ElementsRequest {
     pub key: LargeKey,
+    /// The buckets whose digests differ between the replicas. Only their elements are requested.
     pub differing_buckets: BucketDiff,
     /// The element ID at which to resume; earlier elements have been sent.
     pub from: ElementId,
@@ -162,8 +166,8 @@ pub enum RepairWork {
     /// Merge these records into the local store, and report the keys for which this node has rows that the
     /// given record lacks.
     Merge(Vec<KeyRecord>),
-    /// Mark these slots for repair. Some replica of each slot has missed rows, none of which is newer than
-    /// the timestamp that accompanies the slot.
+    /// Mark these slots for repair. In each slot, at least one replica has missed rows. The timestamp that
+    /// accompanies the slot is an upper bound on the timestamps of those rows.
     Mark(Vec<(Slot, Hlc)>),
 }
 
@@ -194,10 +198,10 @@ pub enum WorkOutput {
         /// The end of the page; `None` if it covers all requested keys.
         next: Option<PageEnd>,
     },
-    /// The records are stored. The list holds the index of each record whose key has rows on this node that
-    /// the sender lacks.
+    /// The records have been stored. The list holds the index of each record whose key has rows on this node
+    /// that the sender lacks.
     Merged(Vec<u16>),
-    /// The slots are marked for repair.
+    /// The slots have been marked for repair.
     Marked,
 }
 
@@ -328,8 +332,9 @@ fn fetch(store: &Store, requests: &[KeyRequest]) -> Result<WorkOutput, StorageEr
 /// Stores the rows of `entries` that are missing locally, and returns the indexes for [`WorkOutput::Merged`].
 /// Concurrent writes need no coordination, because the order in which rows are stored does not matter.
 fn merge(store: &impl ReplicaStore, entries: &[KeyRecord]) -> Result<Vec<u16>, StorageError> {
-    // The elements of a large collection that is not in memory are not read. Assume instead that each node
-    // lacks all of the other's elements.
+    // If a key holds a large collection that is not in memory, its local elements are not read. The merge
+    // then assumes that this node lacks all elements in the received record, and that the sender lacks all
+    // local elements.
     let read = |entry: &KeyRecord| match store.inner().read_for_repair(entry.key())? {
         Some(record) => Ok((record, false)),
         None => Ok((

@@ -7,11 +7,11 @@ use gyre_storage::SLOTS;
 /// The number of slots at each level of availability.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Coverage {
-    /// Slots that have a preference list.
+    /// Slots that have at least one replica, whether it is up or down.
     pub assigned: u32,
     /// Slots with a live majority of replicas.
     pub majority: u32,
-    /// Slots that keep their majority if any one more replica fails.
+    /// Slots that would still have a live majority if one more of their replicas failed.
     pub redundant: u32,
     /// Slots with a live replica but no majority, which are available only at consistency level ONE.
     pub minority: u32,
@@ -26,7 +26,7 @@ impl Coverage {
         self.majority == u32::from(SLOTS)
     }
 
-    /// Whether every slot keeps its majority if any one more node fails.
+    /// Whether every slot would still have a live majority if one more node failed, whichever node that is.
     #[must_use]
     pub fn tolerates_one_failure(&self) -> bool {
         self.redundant == u32::from(SLOTS)

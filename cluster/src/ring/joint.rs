@@ -10,8 +10,8 @@ use crate::node::NodeId;
 impl Ring {
     /// The joint ring of this ring and `next`.
     ///
-    /// Each preference list has this ring's replicas in order, followed by the replicas that only `next` has.
-    /// [`Ring::owner_masks`] tells which of the two rings each replica belongs to.
+    /// Each preference list has this ring's replicas in order, followed by the nodes that are replicas of the
+    /// slot only in `next`. [`Ring::owner_masks`] tells which of the two rings each replica belongs to.
     #[must_use]
     pub fn joined_with(&self, next: &Ring) -> Ring {
         let members: BTreeSet<NodeId> = self.members.iter().chain(&next.members).copied().collect();
@@ -61,8 +61,8 @@ impl Ring {
     }
 }
 
-/// The joint preference list of a slot, with its masks: the owners in `old`, then those that are only in
-/// `new`.
+/// Returns the joint preference list of a slot, and its owner masks. The list has the owners in `old`,
+/// followed by the owners that are only in `new`.
 fn join(old: &[NodeId], new: &[NodeId]) -> (Vec<NodeId>, OwnerMasks) {
     let added = new.iter().filter(|node| !old.contains(node));
     let list: Vec<NodeId> = old.iter().chain(added).copied().take(PREFERENCE_LIST_LEN_MAX).collect();

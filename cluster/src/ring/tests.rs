@@ -6,7 +6,8 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// A deterministic node ID, distributed like a real random one.
+/// A node ID that is derived from `seed` and `index`. These IDs are uniformly distributed, like the random
+/// IDs of real nodes.
 fn id(seed: u64, index: u64) -> NodeId {
     let mut bytes = [0u8; 16];
     bytes[..8].copy_from_slice(&seed.to_le_bytes());
@@ -26,7 +27,7 @@ fn members_in_racks(seed: u64, count: u64, racks: u64) -> Vec<RingMember> {
     members
 }
 
-/// The ratio of the maximum to the mean number of primary slots per member.
+/// Counts the slots of which each member is the primary, and returns the highest count divided by the mean.
 fn imbalance(ring: &Ring) -> f64 {
     let max_slots = ring.members().iter().map(|&node| ring.ownership(node).primary_slots).max().unwrap();
     f64::from(max_slots) * ring.members().len() as f64 / f64::from(SLOTS)
@@ -39,9 +40,9 @@ fn mean_imbalance(nodes: u64) -> f64 {
 
 #[test]
 fn primary_load_is_balanced_within_the_design_bounds() {
-    // For comparison, a model of the placement that was written when the ring was designed had a mean
-    // imbalance of 1.09, 1.16 and 1.25 at 6, 12 and 30 nodes, over 8 seeds. Over 64 seeds, the real ring has
-    // a mean imbalance of 1.077, 1.109, 1.135, 1.170 and 1.194 at 3, 6, 12, 30 and 50 nodes.
+    // For comparison: when the ring was designed, a separate model of the placement algorithm predicted an
+    // imbalance of 1.09, 1.16 and 1.25 at 6, 12 and 30 nodes (the mean over 8 seeds). Averaged over 64 seeds,
+    // the real ring has an imbalance of 1.077, 1.109, 1.135, 1.170 and 1.194 at 3, 6, 12, 30 and 50 nodes.
     for (nodes, bound) in [(3, 1.10), (6, 1.16), (12, 1.18), (30, 1.22), (50, 1.25)] {
         let mean = mean_imbalance(nodes);
         println!("{nodes} nodes: max/mean primary load {mean:.3}");
@@ -74,7 +75,7 @@ fn preference_lists_have_no_duplicates_and_contain_all_nodes_of_a_small_cluster(
 }
 
 #[test]
-fn fallbacks_continue_the_preference_list() {
+fn fallbacks_are_the_nodes_that_a_higher_replication_factor_would_add() {
     let (short, long) = (Ring::build(&members(3, 9), 3), Ring::build(&members(3, 9), 7));
     for slot in 0..SLOTS {
         let walk: Vec<NodeId> = short.replicas(slot).iter().copied().chain(short.fallbacks(slot)).collect();
@@ -104,7 +105,8 @@ fn ranges_are_maximal_and_cover_every_slot_once() {
     for pair in ring.primary_ranges().windows(2) {
         assert_ne!(pair[0].primary(), pair[1].primary());
     }
-    // The bounds are based on a model of the placement, which had 731 primary ranges at 6 nodes.
+    // The bounds are based on a separate model of the placement algorithm, which predicted 731 primary ranges
+    // for 6 nodes.
     assert!((600..900).contains(&ring.primary_ranges().len()));
     assert_eq!(Ring::build(&members(4, 3), 3).replica_set_ranges().len(), 1);
 }
@@ -178,7 +180,9 @@ proptest! {
     }
 
     #[test]
-    fn joining_or_leaving_moves_only_the_slots_of_that_node(seed: u64, count in 1u64..12, replication_factor in 1usize..5) {
+    fn a_node_that_joins_or_leaves_affects_only_its_own_slots(
+        seed: u64, count in 1u64..12, replication_factor in 1usize..5
+    ) {
         let all = members(seed, count + 1);
         let (joined, before) = all.split_last().unwrap();
         let (small, large) = (Ring::build(before, replication_factor), Ring::build(&all, replication_factor));
@@ -193,7 +197,9 @@ proptest! {
     }
 
     #[test]
-    fn with_racks_a_join_replaces_at_most_one_replica(seed: u64, count in 2u64..10, racks in 1u64..5) {
+    fn with_racks_a_join_replaces_at_most_one_replica_per_slot(
+        seed: u64, count in 2u64..10, racks in 1u64..5
+    ) {
         let all = members_in_racks(seed, count + 1, racks);
         let (joined, before) = all.split_last().unwrap();
         let (small, large) = (Ring::build(before, 3), Ring::build(&all, 3));

@@ -14,7 +14,7 @@ use super::{RmwEffect, RmwError, RmwReply, STRING_BYTES_MAX};
 pub struct BitField {
     /// Whether the integer is signed, in two's complement.
     pub is_signed: bool,
-    /// The width: 1 to 64 bits if signed, and 1 to 63 if unsigned.
+    /// The width: 1 to 64 bits if the integer is signed, and 1 to 63 bits if it is unsigned.
     pub bits: u8,
     /// The index of the field's first bit, counted from the most significant bit of the string's first byte.
     pub offset: u64,
@@ -42,7 +42,7 @@ pub enum Overflow {
     Fail,
 }
 
-/// One subcommand of BITFIELD.
+/// One subcommand of BITFIELD, also called a *step*.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BitStep {
     pub field: BitField,
@@ -67,8 +67,8 @@ impl BitField {
         BitField { offset: self.offset % 8, ..self }.get(&string.get(first..end))
     }
 
-    /// The 16 bytes that start at the field's first byte. They always contain the whole field, which spans at
-    /// most nine bytes.
+    /// The field's *window*: the 16 bytes of `string` that start at the field's first byte. They always
+    /// contain the whole field, which spans at most nine bytes.
     fn window(self, string: &[u8]) -> i128 {
         let mut window = [0; 16];
         let from = usize::try_from(self.offset / 8).ok().and_then(|at| string.get(at..)).unwrap_or_default();
@@ -104,7 +104,7 @@ impl BitField {
         }
     }
 
-    /// The start and the exclusive end of the bytes that the field occupies.
+    /// The index of the field's first byte, and the index just past its last byte.
     fn byte_range(self) -> (usize, usize) {
         let at = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
         (at(self.offset / 8), at(self.offset.saturating_add(u64::from(self.bits)).div_ceil(8)))
@@ -159,7 +159,8 @@ pub(super) fn decode_steps(bytes: &[u8]) -> Option<Vec<BitStep>> {
     rest.is_empty().then(|| steps.iter().map(BitStep::decode).collect())?
 }
 
-/// BITFIELD. Pads the string with zeros to cover every written field, even if that write fails on overflow.
+/// Runs BITFIELD. The string is padded with zeros until it contains the field of every `SET` and `INCRBY`
+/// subcommand, even of a subcommand that then fails because of an overflow.
 pub(super) fn run(string: &StringEditor<'_>, steps: &[BitStep]) -> Result<RmwEffect, RmwError> {
     let written = steps.iter().filter(|step| step.action != BitAction::Get);
     let length_min = written.map(|step| step.field.byte_range().1).max().unwrap_or(0);
@@ -169,7 +170,7 @@ pub(super) fn run(string: &StringEditor<'_>, steps: &[BitStep]) -> Result<RmwEff
     let ranges: Vec<_> = ranges.map(|(start, end)| start.min(length)..end.min(length)).collect();
     let (row, replies) = string.edit_ranges(&ranges, |bytes, locate| {
         let run = |(step, range): (&BitStep, &Range<usize>)| {
-            // Only a `GET` can refer to a field beyond the end of the padded string. It reads zeros.
+            // Only a `GET` can refer to a field beyond the end of the padded string. Such a field reads as 0.
             let start = if range.is_empty() { bytes.len() } else { locate(range.start) };
             let field = BitField { offset: start as u64 * 8 + step.field.offset % 8, ..step.field };
             BitStep { field, ..*step }.run(bytes).map_or(CollectionReply::Nil, CollectionReply::Integer)
@@ -267,7 +268,7 @@ mod tests {
         }
 
         #[test]
-        fn steps_round_trip(expected in prop::collection::vec(any_step(), 0..5)) {
+        fn encoded_subcommands_round_trip(expected in prop::collection::vec(any_step(), 0..5)) {
             let mut wire = Vec::new();
             expected.iter().for_each(|step| step.encode(&mut wire));
             prop_assert_eq!(decode_steps(&wire), Some(expected));

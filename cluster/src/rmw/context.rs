@@ -7,11 +7,13 @@
 //!           format u8 = 1 | key tag u32 | checksum u64 | context
 //! context   base (hlc u64, node u64) | version vector (see storage/src/siblings/wire.rs)
 //! ```
-//! Integers are little-endian. The key tag is a hash of the key and its database. The checksum is a hash of
-//! the cluster ID and all other fields. A token that is truncated, corrupt or from another cluster is
-//! therefore rejected, and a token for another key gets a distinct error. The checksum is not a signature: a
-//! client that knows the cluster ID can forge a valid token. That gains the client nothing, because a forged
-//! token can only remove siblings, and the client could just as well delete the key.
+//! Integers are little-endian. The base is the version of the register that the siblings build on. The key
+//! tag is a hash of the key and its database. The checksum is a hash of the cluster ID and of all other
+//! fields of the token. A token that is truncated, corrupt or from another cluster therefore fails the
+//! checksum, whereas a token for another key is rejected with a separate error, because of its key tag. The
+//! checksum is not a signature: a client that knows the cluster ID can forge a valid token. That gains the
+//! client nothing, because a forged token can only remove siblings, and the client could just as well delete
+//! the key.
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -55,7 +57,7 @@ impl CausalContext {
         CausalContext { base: state.base, seen: state.seen() }
     }
 
-    /// Whether the context covers no writes.
+    /// Whether this is the context of a client that has seen no writes.
     pub fn is_empty(&self) -> bool {
         *self == CausalContext::default()
     }
@@ -65,7 +67,7 @@ impl CausalContext {
         self.base.hlc.max(Hlc(self.seen.newest()))
     }
 
-    /// Appends the encoding to `out`, without the token header that binds it to a key.
+    /// Appends the encoding to `out`, without the token header, which binds a context to a key.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.base.hlc.0.to_le_bytes());
         out.extend_from_slice(&self.base.node.to_le_bytes());
@@ -172,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_context_is_the_empty_token() {
+    fn the_empty_context_is_encoded_as_the_empty_token() {
         let key = KeyRef::new(0, b"cart");
         assert_eq!(CausalContext::default().token(CLUSTER, key), "");
         assert_eq!(CausalContext::from_token(b"", CLUSTER, key), Ok(CausalContext::default()));
@@ -180,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_token_fits() {
+    fn the_token_of_the_largest_context_is_within_the_length_limit() {
         let key = KeyRef::new(0, b"cart");
         let largest = context(gyre_storage::siblings::ACTORS_MAX as u64);
         let token = largest.token(CLUSTER, key);

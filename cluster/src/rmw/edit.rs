@@ -2,8 +2,8 @@
 //! [`StringEditor`].
 //!
 //! A short string is rewritten whole. A long string is stored as *chunks* of [`CHUNK_BYTES`] each, which are
-//! elements like those of a collection. An edit of a long string is a [`Patch`]: one row that carries the
-//! changed chunks.
+//! elements of the key, just like the elements of a collection. An edit of a long string is a [`Patch`]: one
+//! row that carries the changed chunks.
 
 use std::ops::Range;
 
@@ -20,8 +20,9 @@ const UNCHUNKED_BYTES_MAX: usize = 64 << 10;
 /// Edits the string value of a key in place.
 pub(super) struct StringEditor<'a> {
     record: &'a Record,
-    /// The key's value if it is a plain string (without counters, siblings or elements added by PFADD), an
-    /// empty string if the key does not exist, and otherwise `None`.
+    /// The key's value if it is a *plain* string, which is one without counter cells, siblings or additions
+    /// by PFADD. This is an empty string if the key does not exist, and `None` if the key has any other kind
+    /// of value.
     text: Option<ChunkedString<'a>>,
     /// The whole value, for an edit that rewrites it. `None` if the key does not exist, or if it holds a
     /// plain string that is long enough to be edited in chunks.
@@ -59,8 +60,9 @@ impl<'a> StringEditor<'a> {
     }
 
     /// Like [`StringEditor::edit`], but for several ranges, at a cost that does not depend on the gaps
-    /// between them. `write` receives a buffer in which each range is contiguous, and a function from an
-    /// offset in the string to its index in the buffer.
+    /// between them. `write` receives a buffer that contains the bytes of all ranges, and a function that
+    /// converts an offset in the string to an index in that buffer. The bytes of each range are contiguous in
+    /// the buffer.
     pub(super) fn edit_ranges<R>(
         &self,
         ranges: &[Range<usize>],
@@ -109,8 +111,9 @@ impl<'a> StringEditor<'a> {
                 + offset % CHUNK_BYTES
         };
         let result = write(&mut bytes, &locate);
-        // Write only the changed chunks and the last chunk, which determines the string's length. Padding
-        // need not be written, because a missing chunk reads as zeros.
+        // Of the touched chunks, write only those that have changed, and the string's last chunk, which
+        // determines the string's length. Padding need not be written, because a missing chunk reads as
+        // zeros.
         let (mut patch, mut is_changed) = (Patch::default(), false);
         for (&index, chunk) in indexes.iter().zip(bytes.chunks(CHUNK_BYTES)) {
             let (is_modified, is_last) = (*old(index) != *chunk, index * CHUNK_BYTES + chunk.len() == length);
@@ -125,10 +128,11 @@ impl<'a> StringEditor<'a> {
         if self.record.has_expired(self.now) {
             elements::clear_expired(&mut patch, self.record);
         } else if self.exists && !text.is_in_chunks() {
-            // The string is still stored in the register, so copy the rest of it into chunks, and mark the
-            // register's value as obsolete (`REWRITTEN`). These copies get a version just above the
-            // register's. If another node edits one of the chunks concurrently, its edit therefore supersedes
-            // the copy and is not lost.
+            // The string is still stored in the register, so copy the parts that this edit has not changed
+            // into chunks, and mark the register's value as obsolete (`ElementId::REWRITTEN`). The copied
+            // chunks get a version just above the register's, rather than the version of this edit. If
+            // another node edits one of those chunks concurrently, its edit therefore supersedes the copy and
+            // is not lost.
             let changed_ids = patch.ids();
             let Version { hlc, node } = self.record.base();
             patch.set_version(Version { hlc, node: node.saturating_add(1) });
@@ -357,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn edits_of_a_long_string_on_both_sides_of_a_partition_survive() {
+    fn edits_of_a_long_string_on_both_sides_of_a_partition_survive_the_merge() {
         let rmws = [
             Rmw::SetRange { offset: 9, value: b"one", bytes_max: u64::MAX },
             Rmw::Append { value: b"other", bytes_max: u64::MAX },

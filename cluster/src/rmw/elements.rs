@@ -1,9 +1,9 @@
-//! RMWs on collections. Runs the commands of [`gyre_collections`] and turns their changes into one row. That
-//! row is a [`Patch`], which carries all changed elements. This module also applies commands that accept any
-//! key type, such as DEL and EXPIRE, to a collection.
+//! RMWs on collections. This module runs the commands of [`gyre_collections`] and turns their changes into
+//! one row. That row is a [`Patch`], which carries all changed elements. The module also handles commands
+//! that accept any type of key, such as DEL and EXPIRE, when the key is a collection.
 //!
-//! PFADD runs here too, because each actor's additions to a HyperLogLog are stored as an element, which is
-//! called a *sketch*.
+//! PFADD runs here too, because each actor's additions to a HyperLogLog are stored as one element of the key.
+//! That element is called a *sketch*.
 
 use gyre_collections::{CollectionError, CollectionReply, CommandEnv, KeyWriteSet, find};
 use gyre_storage::{Cell, ElementId, ElementKind, Elements, Patch, Record, UnixMillis, varint};
@@ -50,7 +50,8 @@ impl<'a> Commands<'a> {
         Commands { rest: bytes, args: Vec::with_capacity(TYPICAL_ARG_COUNT) }
     }
 
-    /// The name and arguments of the next command. Malformed bytes yield one final, empty command.
+    /// The name and arguments of the next command. If the remaining bytes are malformed, returns an empty
+    /// command, which the caller rejects as unknown, and then `None`.
     fn next(&mut self) -> Option<&[&'a [u8]]> {
         if self.rest.is_empty() {
             return None;
@@ -174,8 +175,8 @@ pub(super) fn row_from_patch(patch: Patch) -> NewRow {
 }
 
 /// Computes the effect of `rmw` on a key that is a collection at `now`. Also handles EXPIRE and PERSIST on a
-/// string longer than [`expiry::REWRITTEN_BYTES_MAX`], whose expiry is written in a separate row, as for a
-/// collection.
+/// string longer than [`expiry::REWRITTEN_BYTES_MAX`], because the expiry of such a string is written in a
+/// separate row, like the expiry of a collection.
 pub(super) fn apply(rmw: &Rmw<'_>, record: &Record, now: UnixMillis) -> Result<RmwEffect, RmwError> {
     let current = record.expiry(now);
     let is_unchanged_since = |version| record.newest_version() <= version;
@@ -234,7 +235,7 @@ mod tests {
         Set,
         Append,
         Increment,
-        /// VC.SET with a context that covers all siblings, and this TTL in milliseconds.
+        /// VC.SET with a context that covers all siblings. The number is the TTL, in milliseconds.
         SetSibling(u64),
         DeleteSiblings,
         Delete,
@@ -409,7 +410,9 @@ mod tests {
         }
 
         #[test]
-        fn liveness_and_kind_agree_with_the_view_after_concurrent_writes(steps in steps(), sides in any::<u64>(), merges in any::<[u64; 2]>()) {
+        fn is_live_and_kind_agree_with_the_visible_value_after_concurrent_writes(
+            steps in steps(), sides in any::<u64>(), merges in any::<[u64; 2]>(),
+        ) {
             let (mut records, mut now) = ([Record::ABSENT, Record::ABSENT], UnixMillis(1_000));
             for (number, step) in (0..).zip(steps) {
                 // Bit `number` of `sides` selects which of the two replicas runs this step.
@@ -465,7 +468,8 @@ mod tests {
         let both = one.merge(&other);
         assert_eq!((cardinality(&one, now), cardinality(&both, now)), (2, 3));
         assert_eq!(pfadd(&both, &[b"a", b"c"], 3, 7, now), (both.clone(), integer(0)));
-        // A SET that writes back the merged HyperLogLog keeps all elements, and a later PFADD adds to them.
+        // A SET that writes back the merged HyperLogLog keeps all counted items, and a later PFADD adds to
+        // them.
         let string = both.view(now).unwrap().text().unwrap().into_owned();
         let set =
             Record::from_register(Version { hlc: Hlc(8), node: 1 }, Some(UnixMillis(2_000)), Some(&string));

@@ -4,8 +4,9 @@ use gyre_storage::UnixMillis;
 
 use super::{ExpireCondition, ExpiryChange, LiveValue, NewRow, RmwEffect, RmwReply, elements};
 
-/// When only the expiry changes, a string of up to this many bytes is written again, in a register row with
-/// the new expiry. For a longer string, only the expiry is written, in a row of its own.
+/// The maximum length of a string that is rewritten when only its expiry changes. Such a string is written
+/// again, in a register row with the new expiry. For a longer string, only the expiry is written, in a row of
+/// its own.
 pub(super) const REWRITTEN_BYTES_MAX: usize = 1 << 10;
 
 pub(super) fn expire(
@@ -21,8 +22,11 @@ pub(super) fn expire(
 }
 
 /// The row that sets the expiry of `live` to `at`. For a string longer than [`REWRITTEN_BYTES_MAX`], the row
-/// holds only the expiry, unless the string is a sibling. A HyperLogLog counts as such a long string. Writing
-/// its value again would discard the elements that other nodes are adding to it concurrently.
+/// holds only the expiry, unless the key has siblings.
+///
+/// A HyperLogLog in the dense encoding, which Gyre's PFADD produces, is longer than that limit, so its value
+/// is not written again either. This matters because writing the value again would discard the items that
+/// other nodes are concurrently adding with PFADD.
 fn row_with_expiry(live: LiveValue<'_>, at: Option<UnixMillis>, now: UnixMillis) -> NewRow {
     match at {
         Some(at) if at <= now => NewRow::tombstone(),

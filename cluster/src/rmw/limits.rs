@@ -1,9 +1,12 @@
 //! Limits on key names (`docs/limits.md`). Every client write passes one of these checks before it is stored
 //! or replicated.
 //!
-//! The storage key of each element of a collection contains the collection's name. The name therefore takes
-//! up its length in bytes once for every element that a write stores. A key that exceeds the limits because
-//! it was written before they were introduced can still be read and deleted.
+//! On disk, the row key of each element of a collection contains the collection's name. A write therefore
+//! stores one copy of the name for every element, and a small request with a long name could cause a huge
+//! write.
+//!
+//! A key that was written before the limits were introduced can still be read and deleted, even if it exceeds
+//! them.
 
 use gyre_storage::{
     Body, Cell, ElementId, ElementKind, KeyRef, REPEATED_NAME_BYTES_MAX, Version, repeated_name_bytes,
@@ -24,7 +27,8 @@ pub fn check_string(key: &[u8]) -> Result<(), RmwError> {
     if key.len() > KEY_BYTES_MAX { Err(RmwError::KeyTooLong) } else { Ok(()) }
 }
 
-/// Checks that one write may store a collection with this number of `elements` at `key`.
+/// Checks that one write may store a collection at `key`. `elements` is the number of elements in the
+/// collection.
 ///
 /// # Errors
 /// [`RmwError::KeyTooLong`] or [`RmwError::KeyRepeatedTooOften`].
@@ -44,7 +48,8 @@ pub(crate) fn check_repeated_name_bytes(bytes: usize) -> Result<(), RmwError> {
 /// Checks that `row` may be written to `key`, and returns its [`repeated_name_bytes`].
 pub(crate) fn check_row(key: KeyRef<'_>, row: &NewRow) -> Result<usize, RmwError> {
     let (name, row) = (key.key, row.to_row(key, Version::ZERO));
-    // A name that is too short to count as repeated is within all limits, and a deletion is always allowed.
+    // `repeated_name_bytes` is 0 for a short name, and such a name is within all limits. A deletion is always
+    // allowed.
     if repeated_name_bytes(name, 1) == 0 || row.body == Body::Tombstone {
         return Ok(0);
     }
@@ -60,8 +65,9 @@ pub(crate) fn check_row(key: KeyRef<'_>, row: &NewRow) -> Result<usize, RmwError
             ElementKind::Metadata => {}
             ElementKind::Chunk if element_id != ElementId::REWRITTEN => {
                 check_string(name)?;
-                // A long string is stored as one element per chunk. Repair stores all chunks atomically, so
-                // the limit must hold for all chunks up to this one, and not only for those in this write.
+                // A long string is stored as one element per chunk. Anti-entropy may later store all chunks
+                // of the string in one atomic write. The limit must therefore hold for all chunks from the
+                // start of the string up to this one, and not only for the chunks in this write.
                 let chunks = usize::try_from(element_id.raw).unwrap_or(usize::MAX).saturating_add(1);
                 check_repeated_name_bytes(repeated_name_bytes(name, chunks))?;
             }

@@ -1,12 +1,13 @@
 //! Read-modify-writes (RMWs): commands that must read a key before they write it.
 //!
-//! The key's primary runs them one at a time. It reads the key's record and calls [`apply`], a pure function
-//! that returns the reply and the row to write, if any. The caller assigns the row's version, which must be
-//! greater than every version in the record.
+//! A key's primary runs the key's RMWs one at a time. For each RMW, it reads the key's record and calls
+//! [`apply`], a pure function that returns the reply and the row to write, if any. The caller assigns the
+//! row's version, which must be greater than every version in the record.
 //!
-//! An increment writes the [`Cell::Counter`] of the actor that runs it, which holds the sum of that actor's
-//! increments. The key's value is the register's value plus the sums of all actors ([`Record::view`]). Other
-//! writes of a string value normally store a new register row, which supersedes the counter cells.
+//! An increment writes the [`Cell::Counter`] of the actor that runs it. That cell holds the sum of the
+//! actor's increments. The key's value is the register's value plus the sums of all actors
+//! ([`Record::view`]). Other writes of a string value normally store a new register row, which supersedes the
+//! counter cells.
 //!
 //! An RMW with a causal context writes the [`Cell::Siblings`] of the actor that runs it. All other RMWs treat
 //! the newest sibling as the key's value and write a register row, which replaces all siblings.
@@ -50,7 +51,7 @@ pub use wire::MalformedRmw;
 /// The maximum length of a string that an RMW builds, regardless of `proto-max-bulk-len`.
 pub const STRING_BYTES_MAX: u64 = 2 << 30;
 
-/// Whether a SET depends on the key's existence.
+/// The condition under which a SET writes the key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SetCondition {
     /// Unconditionally.
@@ -74,7 +75,7 @@ pub enum ExpiryChange {
     At(UnixMillis),
 }
 
-/// Whether an EXPIRE depends on the current expiry.
+/// The condition under which an EXPIRE changes the key's expiry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ExpireCondition {
     /// Unconditionally.
@@ -96,9 +97,9 @@ pub enum ExpireCondition {
 /// A read-modify-write of one key. It borrows its arguments; [`Rmw::encode`] produces an owned copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rmw<'a> {
-    /// SETNX, GETSET, and SET with one of the options NX, XX, GET or KEEPTTL. Also writes the destination of
-    /// COPY, BITOP and similar commands. Replies with the old value if `get` is set, and otherwise with
-    /// `Done` or `Nil`.
+    /// SETNX, GETSET, and SET with one of the options NX, XX, GET or KEEPTTL. COPY, BITOP and similar
+    /// commands also use this RMW to write their destination key. If `get` is set, replies with the old
+    /// value. Otherwise replies with `Done` if `condition` holds, and with `Nil` if it does not.
     Set {
         value: &'a [u8],
         /// The encoding that `OBJECT ENCODING` reports, if it cannot be inferred from the value.
@@ -107,7 +108,8 @@ pub enum Rmw<'a> {
         expiry: ExpiryChange,
         get: bool,
     },
-    /// Sets the key if it exists and none of its rows is newer than `version`. Replies with `Done` or `Nil`.
+    /// Sets the key if it exists and none of its rows is newer than `version`. Replies with `Done` if it set
+    /// the key, and otherwise with `Nil`.
     SetIfVersion {
         /// The [`Record::newest_version`] of the record that the caller read.
         version: Version,
@@ -134,14 +136,15 @@ pub enum Rmw<'a> {
     },
     /// SETBIT: replies with the old bit.
     SetBit {
-        /// The bit index, counted from the most significant bit of the first byte. The caller validates it.
+        /// The bit index, counted from the most significant bit of the first byte. The caller checks that the
+        /// index is in range.
         offset: u64,
         /// The bit's new value.
         bit: bool,
     },
     /// BITFIELD with at least one write. Replies with an array of one value per subcommand.
     BitField {
-        /// The concatenated encodings of the subcommands ([`BitStep`](bitfield::BitStep)).
+        /// The subcommands, each encoded as a [`BitStep`](bitfield::BitStep), concatenated.
         steps: &'a [u8],
     },
     /// INCR, DECR, INCRBY and DECRBY: replies with the new value.
@@ -171,7 +174,8 @@ pub enum Rmw<'a> {
         /// The commands, each encoded by [`put_command`].
         commands: &'a [u8],
     },
-    /// VC.SET: writes a value that replaces the siblings that the context covers. Replies with `Done`.
+    /// VC.SET: writes a value that replaces the siblings that the context *covers*, that is, the siblings
+    /// that the client has seen. Replies with `Done`.
     SetSibling {
         /// An encoded [`CausalContext`](context::CausalContext).
         context: &'a [u8],
@@ -188,7 +192,7 @@ pub enum Rmw<'a> {
 }
 
 impl Rmw<'_> {
-    /// Whether `next` may follow this RMW in one call to [`apply_all`].
+    /// Whether `next` may follow this RMW in one group commit, that is, in one call to [`apply_all`].
     pub fn may_be_followed_by(&self, next: &Rmw<'_>) -> bool {
         matches!(
             (self, next),
@@ -226,7 +230,8 @@ impl Rmw<'_> {
         matches!(self, Rmw::SetSibling { .. } | Rmw::DeleteSiblings { .. })
     }
 
-    /// The length of the RMW's payload in bytes, or 0 if it has none.
+    /// The length in bytes of the RMW's payload: the value that it writes, or its encoded commands or
+    /// subcommands. Returns 0 for an RMW without a payload.
     pub fn payload_len(&self) -> usize {
         match self {
             Rmw::Set { value, .. }
@@ -304,7 +309,8 @@ pub enum RmwError {
         "BADCONTEXT the context is further ahead of the clock of the key's primary than max-clock-drift allows"
     )]
     ContextAhead,
-    /// The key's name is longer than [`limits::KEY_BYTES_MAX`], or than [`limits::COLLECTION_KEY_BYTES_MAX`].
+    /// The key's name is longer than [`limits::KEY_BYTES_MAX`] for a string, or longer than
+    /// [`limits::COLLECTION_KEY_BYTES_MAX`] for a collection.
     #[error(
         "ERR key name is too long: the limit is 65536 bytes for a string and 1024 bytes for a collection"
     )]
@@ -395,13 +401,13 @@ pub struct RmwEffect {
     pub sibling_alert: Option<SiblingAlert>,
 }
 
-/// An alert that a key has many siblings, because its writers do not merge them.
+/// An alert that a key has many siblings, because the clients that write it do not merge them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SiblingAlert {
     /// The key has at least [`SIBLINGS_WARN_THRESHOLD`] siblings.
     Many { siblings: usize },
     /// The number of siblings reached [`SIBLINGS_MAX`], or their total size exceeded [`SIBLINGS_BYTES_MAX`],
-    /// so only the newest was kept.
+    /// so only the newest sibling was kept.
     OnlyNewestKept {
         /// The number of siblings dropped.
         dropped: usize,
@@ -447,7 +453,7 @@ pub fn apply_all(
 
 /// Computes the effect of `rmw` on a key whose newest record is `record`, at wall-clock time `now`.
 ///
-/// `actor` identifies the writer. An [`Rmw::Add`] updates that actor's counter cell.
+/// `actor` is the ID of the actor that runs the RMW. An [`Rmw::Add`] updates that actor's counter cell.
 ///
 /// # Panics
 /// If `rmw` has a causal context. Use [`apply_in_context`] for such RMWs.
@@ -507,9 +513,9 @@ pub fn apply(rmw: &Rmw<'_>, record: &Record, now: UnixMillis, actor: u64) -> Res
 
 /// Like [`apply`], for an RMW that [has a causal context](Rmw::has_context).
 ///
-/// `dot` holds the writing actor and the timestamp of the new row's version. That version must be greater
-/// than [`newest_version_in_context`] and than every version that this node has assigned. `record` must
-/// contain the newest row of the actor's own cell.
+/// `dot` identifies the write. It holds the ID of the actor that runs the RMW, and the timestamp of the new
+/// row's version. That version must be greater than [`newest_version_in_context`] and than every version that
+/// this node has assigned. `record` must contain the newest row of the actor's own cell.
 ///
 /// # Panics
 /// If `rmw` has no context.
@@ -540,7 +546,8 @@ pub fn newest_version_in_context(rmw: &Rmw<'_>, record: &Record) -> Result<Versi
     siblings::newest_version_seen(record, context)
 }
 
-/// The string value of a live key, with its encoding and expiry. Counters are already summed.
+/// The string value of a live key, with its encoding and expiry. If the key is a counter, `value` is its
+/// total as decimal text.
 struct LiveValue<'a> {
     value: Cow<'a, [u8]>,
     encoding: Option<StringEncoding>,

@@ -1,9 +1,10 @@
-//! VC.SET and VC.DEL: writes with a causal context. Each writes the sibling cell of the actor that runs it.
+//! VC.SET and VC.DEL: writes with a causal context. Each of these commands writes the sibling cell of the
+//! actor that runs it.
 //!
 //! The actor merges the siblings from all replicas that it has read, and drops the siblings that the context
-//! *covers*, that is, those that the client had seen. It adds the new value under a new *dot* (the write's ID
-//! in the dotted version vector), and writes the result to its own cell. That row supersedes the actor's
-//! earlier rows, so the `record` that the caller passes in must contain the newest of those rows.
+//! *covers*, that is, those that the client had seen. The actor then adds the new value under a new *dot*
+//! (the write's ID in the dotted version vector), and writes the result to its own cell. That row supersedes
+//! the actor's earlier rows, so the `record` that the caller passes in must contain the newest of those rows.
 
 use gyre_storage::siblings::{Dot, PLAIN, Sibling, SiblingSet};
 use gyre_storage::{Cell, Hlc, Record, UnixMillis, Version};
@@ -45,8 +46,8 @@ pub(super) fn set(
     Ok(RmwEffect { row: Some(row), reply: RmwReply::Done, sibling_alert })
 }
 
-/// VC.DEL: replies with the number of siblings deleted. Writes no row if the context covers no live sibling,
-/// and no write that is still unknown to this node.
+/// VC.DEL: replies with the number of siblings deleted. Writes a row only if the context covers a live
+/// sibling, or covers a write that has not reached this node yet.
 pub(super) fn delete(
     record: &Record,
     now: UnixMillis,
@@ -70,8 +71,8 @@ pub(super) fn delete(
 /// See [`super::newest_version_in_context`].
 pub(super) fn newest_version_seen(record: &Record, context: &[u8]) -> Result<Version, RmwError> {
     let context = CausalContext::decode(context).map_err(|_| RmwError::BadContext)?;
-    // The versions of the record's rows are not enough, because the version vectors of the record and of the
-    // context also cover writes whose rows have been superseded.
+    // It is not enough to look at the versions of the record's rows, because the version vectors of the
+    // record and of the context also list writes whose rows have been superseded.
     let state = record.sibling_state();
     let event = state.set.seen().newest().max(context.seen.newest());
     let event = Version { hlc: Hlc(event), node: u64::MAX };
@@ -82,8 +83,8 @@ pub(super) fn newest_version_seen(record: &Record, context: &[u8]) -> Result<Ver
 struct SiblingMerge<'a> {
     base: Version,
     set: SiblingSet<'a>,
-    /// The dot of the plain value (one written without a context), unless the context of a VC.SET or VC.DEL
-    /// has covered that value.
+    /// The dot of the *plain* value, which is the value that was written without a context, for example by
+    /// SET. `None` if there is no plain value, or if a VC.SET or VC.DEL has replaced or deleted it.
     plain: Option<Dot>,
     context: CausalContext,
 }
@@ -94,9 +95,10 @@ impl<'a> SiblingMerge<'a> {
         let state = record.sibling_state();
         let base = state.base.max(context.base);
         if context.base != base {
-            // The client read the key on an older base, so the context's entry for the plain value refers to
-            // an older plain value and must not cover the current one. The context's other entries remain
-            // valid, because the dots of siblings are never reused, even on another base.
+            // The key has received a new base since the client read it. The entry for the plain value in the
+            // context's version vector therefore refers to an older plain value, and must not cover the
+            // current one. The context's other entries remain valid, because the dots of siblings are never
+            // reused, even after the base has changed.
             context.seen.retain(|actor| actor != PLAIN);
         }
         // If the client has seen a SET or DEL that has not reached this node, all local siblings are
@@ -126,8 +128,8 @@ impl<'a> SiblingMerge<'a> {
         (NewRow { cell: Cell::Siblings { actor: dot.actor }, body, expiry: None }, sibling_alert)
     }
 
-    /// Keeps only the newest sibling if a limit is exceeded. Returns an alert in that case, or if the count
-    /// has reached the warning threshold.
+    /// Keeps only the newest sibling if a limit is exceeded. Returns an alert in that case, or if the number
+    /// of siblings has reached the warning threshold.
     fn enforce_limits(&mut self) -> Option<SiblingAlert> {
         let siblings = self.set.siblings().len() + usize::from(self.plain.is_some());
         let bytes: usize = self.set.siblings().iter().map(|sibling| sibling.value.len()).sum();

@@ -121,14 +121,14 @@ fn set_get_returns_the_old_value_whether_or_not_it_writes() {
 }
 
 #[test]
-fn keepttl_keeps_a_live_expiry_and_does_not_revive_a_past_one() {
+fn keepttl_keeps_a_future_expiry_but_not_one_that_has_passed() {
     let keep = set(SetCondition::Always, ExpiryChange::Keep, false);
     assert_eq!(visible(&record_after(keep, &string(b"old", Some(SOON))).0), live(b"new", Some(SOON)));
     assert_eq!(visible(&record_after(keep, &expired()).0), live(b"new", None));
 }
 
 #[test]
-fn set_with_a_past_expiry_deletes() {
+fn set_with_a_past_expiry_deletes_the_key() {
     let past = set(SetCondition::Always, ExpiryChange::At(NOW), false);
     let effect = run(past, &string(b"old", None));
     assert_eq!(effect.reply, RmwReply::Done);
@@ -183,7 +183,7 @@ fn setrange_overwrites_and_pads() {
 }
 
 #[test]
-fn strings_grow_up_to_the_request_limit_and_never_past_the_global_limit() {
+fn a_string_cannot_grow_past_bytes_max_or_the_global_limit() {
     let grown = |bytes_max| {
         let append = Rmw::Append { value: b"de", bytes_max };
         let edits = [append, Rmw::SetRange { offset: 3, value: b"de", bytes_max }];
@@ -272,7 +272,7 @@ fn bitfield_extends_the_string_to_the_last_written_field() {
 }
 
 #[test]
-fn add_updates_only_the_cell_of_its_actor() {
+fn an_increment_updates_only_the_cell_of_its_actor() {
     let (record, reply) = record_after(Rmw::Add { delta: 5 }, &counter(Some(SOON)));
     assert_eq!((visible(&record), reply), (live(b"22", Some(SOON)), RmwReply::Integer(22)));
     let row = run(Rmw::Add { delta: 5 }, &counter(None)).row.unwrap();
@@ -281,7 +281,7 @@ fn add_updates_only_the_cell_of_its_actor() {
 }
 
 #[test]
-fn add_starts_a_cell_on_the_current_base() {
+fn a_new_counter_cell_is_based_on_the_current_register() {
     for (record, base) in [
         (Record::ABSENT, Version::ZERO),
         (Record::from_register(version(5), None, None), version(5)),
@@ -295,14 +295,14 @@ fn add_starts_a_cell_on_the_current_base() {
 }
 
 #[test]
-fn add_to_an_expired_key_starts_a_register() {
+fn incrementing_an_expired_key_writes_a_new_register() {
     let (record, reply) = record_after(Rmw::Add { delta: 3 }, &expired());
     assert_eq!((visible(&record), reply), (live(b"3", None), RmwReply::Integer(3)));
     assert_eq!(run(Rmw::Add { delta: 3 }, &expired()).row.unwrap().cell, Cell::Register);
 }
 
 #[test]
-fn add_rejects_non_integers_and_overflow() {
+fn an_increment_fails_on_a_non_integer_or_on_overflow() {
     let add = |record: &Record, delta| apply(&Rmw::Add { delta }, record, NOW, ACTOR);
     for text in [&b"abc"[..], b"", b" 1", b"1.0", b"9223372036854775808"] {
         assert_eq!(add(&string(text, None), 1), Err(RmwError::NotAnInteger));
@@ -313,7 +313,7 @@ fn add_rejects_non_integers_and_overflow() {
 }
 
 #[test]
-fn add_float_writes_text_and_keeps_the_expiry() {
+fn incrbyfloat_writes_text_and_keeps_the_expiry() {
     let add = |delta| Rmw::AddFloat { delta };
     let (record, reply) = record_after(add(b"0.1"), &string(b"10.50", Some(SOON)));
     assert_eq!((visible(&record), reply), (live(b"10.6", Some(SOON)), bytes(b"10.6")));
@@ -339,7 +339,7 @@ fn delete_reports_whether_the_key_existed() {
 }
 
 #[test]
-fn conditional_deletes_preserve_concurrent_writes() {
+fn a_conditional_delete_does_nothing_if_the_version_or_value_has_changed() {
     let at = |hlc| Rmw::DeleteIfVersion { version: version(hlc) };
     assert_eq!(run(at(5), &counter(None)).reply, RmwReply::Integer(0));
     assert_eq!(visible(&record_after(at(6), &counter(None)).0), None);
@@ -372,7 +372,7 @@ fn expire_honors_its_conditions() {
 }
 
 #[test]
-fn expire_in_the_past_deletes_and_expire_of_an_absent_key_does_nothing() {
+fn expire_deletes_the_key_if_the_time_has_passed_and_ignores_an_absent_key() {
     let expire = |at| Rmw::Expire { at, condition: ExpireCondition::Always };
     let (record, reply) = record_after(expire(NOW), &string(b"v", None));
     assert_eq!((visible(&record), reply), (None, RmwReply::Integer(1)));
@@ -381,7 +381,7 @@ fn expire_in_the_past_deletes_and_expire_of_an_absent_key_does_nothing() {
 }
 
 #[test]
-fn persist_removes_an_expiry_once() {
+fn persist_removes_an_expiry_and_does_nothing_if_there_is_none() {
     let (record, reply) = record_after(Rmw::Persist, &counter(Some(SOON)));
     assert_eq!((visible(&record), reply), (live(b"17", None), RmwReply::Integer(1)));
     for record in [record, Record::ABSENT, expired()] {
@@ -476,7 +476,8 @@ proptest! {
         }
     }
 
-    /// To clients, a key under any sequence of RMWs behaves like an optional string with an expiry.
+    /// After each RMW of a random sequence, clients see the same value and expiry as in a model that stores
+    /// the key as an optional string with an expiry.
     #[test]
     fn sequences_of_rmws_match_a_model_of_a_string(
         steps in prop::collection::vec((any::<u8>(), any_value(), -500i64..500, any_expiry(), any::<bool>()), 1..30),

@@ -1,8 +1,9 @@
 //! The encoding of read-modify-writes and their replies in peer messages.
 //!
-//! A tag byte is followed by the fixed-size fields, little-endian, and then by the value, which extends to
-//! the end. Decoding validates all input. A decoded [`Rmw`] borrows from the input, whereas a decoded
-//! [`RmwReply`] owns a copy of its contents.
+//! An encoding starts with a tag byte that identifies the variant. The fixed-size fields follow in
+//! little-endian order, and then the value, which extends to the end of the encoding. Decoding validates all
+//! input. A decoded [`Rmw`] borrows from the input, whereas a decoded [`RmwReply`] owns a copy of its
+//! contents.
 
 use gyre_collections::{CollectionError, CollectionReply};
 use gyre_storage::{Hlc, StringEncoding, UnixMillis, Version, varint};
@@ -83,7 +84,8 @@ impl<'a> Rmw<'a> {
             Rmw::Persist => out.push(PERSIST),
             Rmw::SetSibling { context, value, expiry } => {
                 out.push(SET_SIBLING);
-                // The length fits, because the context comes from a token of at most `TOKEN_BYTES_MAX` bytes.
+                // The length fits in a `u32`, because a client sends its context as a string of at most
+                // `context::TOKEN_BYTES_MAX` bytes.
                 out.extend_from_slice(&u32::try_from(context.len()).unwrap_or(u32::MAX).to_le_bytes());
                 out.extend_from_slice(context);
                 put_expiry(out, expiry.map_or(ExpiryChange::Clear, ExpiryChange::At));

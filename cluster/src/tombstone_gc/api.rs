@@ -1,4 +1,4 @@
-//! Effects and status of tombstone GC.
+//! Effects and status of tombstone GC. The [parent module](super) explains the protocol.
 
 use gyre_storage::{GcWatermark, Hlc, Slot};
 
@@ -20,7 +20,8 @@ pub enum GcEffect {
     /// ([`gyre_storage::Store::purge_slots`]). Pass the result to
     /// [`TombstoneGc::on_purged`](super::TombstoneGc::on_purged).
     Purge {
-        /// The slots, each with the ring position at which to resume, or `None` to start at its beginning.
+        /// The slots, each with the ring position at which to resume, or `None` to start at the beginning of
+        /// the slot.
         slots: Vec<(Slot, Option<u64>)>,
         /// Maximum number of keys to examine across all slots.
         keys: usize,
@@ -30,11 +31,11 @@ pub enum GcEffect {
 /// The state of tombstone GC, and its totals since it started.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GcStatus {
-    /// Keys examined.
+    /// Number of keys examined for removal.
     pub keys_examined: u64,
-    /// Keys removed.
+    /// Number of deleted or expired keys whose rows were removed from disk.
     pub keys_purged: u64,
-    /// Rows removed.
+    /// Number of rows removed from disk.
     pub rows_purged: u64,
     /// Number of slots in which the rows of deleted and expired keys have yet to be removed.
     pub slots_waiting: usize,
@@ -43,8 +44,8 @@ pub struct GcStatus {
     pub oldest_watermark: Hlc,
     /// Replicas without a recent progress report. The watermarks of their slots cannot advance.
     pub unresponsive: Vec<NodeId>,
-    /// Members that hold, or may hold, rows or hints on behalf of other nodes that are older than the grace
-    /// period. No watermark can advance beyond the timestamps of that data.
+    /// Members that hold data (rows or hints) on behalf of other nodes, if that data is older than the grace
+    /// period or its age is unknown. No watermark can advance beyond the timestamps of that data.
     pub holding_old_data: Vec<NodeId>,
 }
 

@@ -16,10 +16,11 @@
 //!   a veto to any node that has seen the member recently.
 //! - The voters are a majority of all members, so only one side of a network partition can expire a member.
 //! - In each of the member's slots, no other replica is expired, and all other replicas have complete data. A
-//!   node shows that its data is complete by publishing a [retention floor](super::retention) after it has
-//!   started. A node that has rejoined empty publishes one only after anti-entropy has compared each of its
-//!   slots with all other replicas. A slot thus loses one replica at a time, as with a disk failure, and is
-//!   fully replicated again before it can lose the next.
+//!   node's data counts as complete once the node has gossiped a [retention floor](super::retention) (the
+//!   timestamp of the oldest data that it holds for other nodes) since its last start. This works because a
+//!   node that has rejoined with an empty store gossips a floor only after anti-entropy has compared each of
+//!   its slots with all other replicas. A slot thus loses at most one replica at a time, as with a disk
+//!   failure, and is fully replicated again before it can lose another.
 //! - Each of the member's slots has another replica.
 //!
 //! This is a pure core: the shell reports which members are up, persists the downtimes, and performs the
@@ -37,8 +38,8 @@ use crate::wire::{Malformed, Reader, put_count};
 
 /// Maximum number of members that a node votes to expire at a time.
 pub const VOTES_MAX: usize = 16;
-/// The most downtime that can accrue between two calls of [`DowntimeTracker::step`]. A longer gap means that
-/// the process was frozen and observed nothing.
+/// The maximum downtime that can accrue between two calls of [`DowntimeTracker::step`]. A longer gap between
+/// two calls means that this node's process was frozen and observed nothing.
 const STEP_GAP_MAX: Duration = Duration::from_secs(10);
 /// Downtimes are persisted this many times per grace period, but at most once per `SAVE_INTERVAL_MIN`. If
 /// this node crashes, it loses only the downtime that has accrued since the last save.
@@ -48,8 +49,8 @@ const FORMAT: u8 = 1;
 /// Maximum number of entries in the persisted record.
 const DOWNTIMES_MAX: usize = crate::topology::MEMBERS_MAX;
 
-/// A vote to expire a member: the voter has observed this incarnation to be down for longer than the grace
-/// period.
+/// A vote to expire a member: the voter has observed the given incarnation of the member to be down for
+/// longer than the grace period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ExpiryVote {
     pub member: NodeId,
@@ -148,7 +149,8 @@ impl DowntimeTracker {
         effects
     }
 
-    /// Updates which members are down. If this node sees a majority, adds `elapsed` to their downtimes.
+    /// Updates which members are down. If this node sees that a majority of all members are up
+    /// (`sees_majority`), adds `elapsed` to the downtime of each member that is down.
     fn accrue(
         &mut self,
         elapsed: Duration,
@@ -180,7 +182,7 @@ impl DowntimeTracker {
         has_changed || (!self.downtimes.is_empty() && now.since(self.saved_at) >= save_interval)
     }
 
-    /// Encodes the downtimes as `version u8 = 1 | count u16 × { member, incarnation, milliseconds: u64 }`.
+    /// Encodes the downtimes as `format u8 = 1 | count u16 × { member, incarnation, milliseconds: u64 }`.
     /// Integers are little-endian, and the entries are sorted by member.
     fn encode(&self) -> Vec<u8> {
         let mut out = vec![FORMAT];

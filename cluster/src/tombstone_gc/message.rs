@@ -15,7 +15,9 @@ use crate::wire::{Malformed, Reader, put_count};
 /// Maximum number of slot ranges per message, which keeps a message under 32 KiB.
 const RANGES_PER_MESSAGE_MAX: usize = 1_024;
 
-/// A replica's GC progress in one slot. Each field is a lower bound, so it stays valid as time passes.
+/// A replica's GC progress in one slot. Unless the replica loses data, its actual values only increase, so a
+/// reported value remains a valid lower bound as time passes. The [parent module](super) explains the
+/// watermarks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SlotReport {
     /// The time up to which anti-entropy has verified the replica's copy of the slot against every other
@@ -24,8 +26,8 @@ pub struct SlotReport {
     /// The watermark up to which the replica hides dead (deleted or expired) keys.
     pub hidden: Hlc,
     /// The watermark for which the replica has *settled*: after all replicas had hidden the keys that are
-    /// dead at this watermark, it completed another anti-entropy session with each of them. It therefore has
-    /// every increment that was built on one of those keys.
+    /// dead at this watermark, this replica completed another anti-entropy session with each of the other
+    /// replicas. It therefore has every increment that was based on the old register of one of those keys.
     pub settled: Hlc,
 }
 
@@ -57,7 +59,7 @@ pub struct GcMessage {
     /// The index of this part within the report, starting at 0.
     pub part: u16,
     pub is_last: bool,
-    /// Sorted by slot.
+    /// The ranges of slots that this part covers, sorted by slot.
     pub reports: Vec<RangeReport>,
 }
 

@@ -3,37 +3,42 @@
 //! If a tombstone is removed too early, the deleted data can return from a replica that never received the
 //! tombstone, from a hint holder, or from an orphaned row (Cassandra calls such data "zombies"). It is
 //! therefore not enough that a tombstone is old. The replicas of a slot agree on a *GC watermark*, a
-//! timestamp such that no older write is still in flight. They remove only keys that are *dead* at the
-//! watermark, which means that the keys had been deleted or had expired by then. Each new watermark goes
-//! through three phases, so a slot has three watermarks, named `hidden`, `counted` and `purged` after the
-//! phases ([`gyre_storage::GcWatermark`] explains why):
+//! timestamp such that no older write is still in flight. The replicas remove only keys that are *dead* at
+//! the watermark, which means that the keys had been deleted or had expired by then.
 //!
-//! 1. **Hidden.** A replica hides the keys that are dead at the watermark. The watermark must be at least the
-//!    grace period (`tombstone-grace`) in the past. It must also be older than the time up to which
-//!    anti-entropy has verified all replicas of the slot against each other ([`VerifiedTimes`]), and older
-//!    than any data that a member holds for other nodes, with or without a hint ([`retention`]). Replicas
-//!    report their verified times, and each member gossips its *retention floor*, the timestamp of the oldest
-//!    such data that it holds. A member that is down reports nothing new, so it blocks the watermark until it
-//!    has been down for longer than the grace period and expires ([`member_expiry`]).
+//! Replicas learn of a new watermark at different times, so each new watermark goes through three phases. A
+//! slot stores the latest watermark that has reached each phase, in the fields `hidden`, `counted` and
+//! `purged` of [`gyre_storage::GcWatermark`]:
+//!
+//! 1. **Hidden.** A replica hides the keys that are dead at the watermark: reads report them as absent, and
+//!    Merkle trees omit them. The watermark must be at least the grace period (`tombstone-grace`) in the
+//!    past. It must also be older than the *verified time*, up to which anti-entropy has verified all
+//!    replicas of the slot against each other ([`VerifiedTimes`]), and older than any data that a member
+//!    holds for other nodes, with or without a hint ([`retention`]). Replicas report their verified times,
+//!    and each member gossips its *retention floor*, which is the timestamp of the oldest data that it holds
+//!    for other nodes. A member that is down reports nothing new, so it blocks the watermark until it has
+//!    been down for longer than the grace period and expires ([`member_expiry`]).
 //! 2. **Counted.** All replicas have reported that they hide those keys. From now on, incrementing such a key
-//!    starts a new counter at zero, as if the key had never existed.
+//!    starts a new counter at zero, as if the key had never existed. (The phase is named after this change to
+//!    counters.)
 //! 3. **Purged.** Every replica has reported that it has *settled*: since phase 2, it has completed another
 //!    anti-entropy session with each of the other replicas. Before phase 2, an increment could still build on
 //!    the register of a dead key. All such increments have now reached every replica, so the rows of the dead
 //!    keys can be removed from disk.
 //!
 //! A replica does not advance `hidden` in a slot until it has removed the rows that are dead at `counted`.
-//! Otherwise this could happen: an increment of a dead key starts a new counter while the key's tombstone is
-//! still on disk. The next watermark passes the counter's version. The counter is then mistaken for a part of
-//! the dead key, and is lost.
+//! Otherwise a counter could be lost. Suppose that an increment of a dead key starts a new counter while the
+//! key's tombstone is still on disk. If `hidden` then advanced past the counter's version, the counter would
+//! be mistaken for a part of the dead key, and would be hidden and removed along with the tombstone.
 //!
-//! The times that replicas report are lower bounds that stay valid, so the protocol needs no synchronized
-//! rounds, leader or votes. Each replica raises its watermarks whenever the minimum over all reports rises,
-//! and also adopts a higher `hidden` watermark that another replica reports. Every advance forces the slot's
-//! Merkle tree to be rehashed, so a watermark advances by a third of the grace period at a time. All replicas
-//! of a slot advance to the same timestamps, but different groups of slots advance at different times.
+//! Unless a replica loses data, its progress only moves forward, so the times that it reports stay valid as
+//! lower bounds. The protocol therefore needs no synchronized rounds, leader or votes. Each replica raises
+//! its watermarks whenever the minimum over all reports rises, and also adopts a higher `hidden` watermark
+//! that another replica reports. Every advance forces the slot's Merkle tree to be rehashed. To make that
+//! rare, a watermark advances by a third of the grace period at a time. All replicas of a slot advance to the
+//! same timestamps, but different groups of slots advance at different times.
 //!
-//! This is a state machine. The shell calls [`step`](TombstoneGc::step) periodically (see
+//! [`TombstoneGc`] is a pure state machine. The shell calls [`step`](TombstoneGc::step) periodically (see
 //! [`next_step_delay`](TombstoneGc::next_step_delay)), passes in messages and results, and performs the
 //! effects.
 
@@ -94,7 +99,8 @@ impl SlotState {
     }
 }
 
-/// The state of one cycle of watermark checks. A cycle visits every slot once, in several steps.
+/// The state of one cycle of watermark checks. A *check* determines whether a slot's watermarks can advance.
+/// A cycle visits every slot once, in several steps.
 #[derive(Debug, Default)]
 struct CheckCycle {
     /// The next slot to check.
@@ -117,7 +123,8 @@ pub struct TombstoneGc {
     slot_states: Vec<SlotState>,
     started_at: MonoMicros,
     peer_reports: PeerReports,
-    /// The slots that have rows to remove, each with the progress of the pass that scans it for those rows.
+    /// The slots that may have dead rows to remove, each with the progress of the scan (the *pass*) that
+    /// finds and removes those rows.
     pending_passes: BTreeMap<Slot, Pass>,
     /// The slot at which the next removal step starts, so that the slots in `pending_passes` take turns.
     cursor: Slot,
@@ -186,8 +193,8 @@ impl TombstoneGc {
         self.ring = ring;
     }
 
-    /// Sets the expired members, which GC ignores. If another member already knows that these members have
-    /// expired, call this before passing that other member's retention floor to [`step`](TombstoneGc::step).
+    /// Sets the expired members, which GC ignores. Call this before passing to [`step`](TombstoneGc::step)
+    /// any retention floor that a node has published after learning that these members have expired.
     pub fn set_expired_members(&mut self, expired_members: BTreeSet<NodeId>) {
         self.expired_members = expired_members;
     }

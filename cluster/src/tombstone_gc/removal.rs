@@ -12,8 +12,8 @@ use crate::time::MonoMicros;
 
 /// Maximum number of keys per step.
 const STEP_KEYS: usize = 256;
-/// Maximum number of slots per step. Most slots have few keys or none, so with a separate step for each slot,
-/// most of the time would be spent between steps.
+/// Maximum number of slots per step. A step covers many slots because most slots have few keys or none. With
+/// a separate step for each slot, the overhead of the steps would outweigh their work.
 const STEP_SLOTS: usize = 256;
 /// Pause after a step, as a multiple of the step's duration.
 const PAUSE_FACTOR: u32 = 9;
@@ -21,7 +21,7 @@ const PAUSE_FACTOR: u32 = 9;
 /// held a hint.
 const PAUSE_AFTER_BUSY: Duration = Duration::from_secs(1);
 
-/// Progress of a pass that removes the rows of one slot that are dead at `watermark`.
+/// Progress of a pass over one slot. The pass removes the rows of the keys that are dead at `watermark`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Pass {
     watermark: Hlc,
@@ -60,8 +60,8 @@ impl TombstoneGc {
         if !matches!(self.removal, Removal::Idle { until } if until <= now) {
             return;
         }
-        // Start at the cursor and wrap around, so that low slots whose passes keep being repeated cannot
-        // starve the higher slots.
+        // Start at the cursor and wrap around, so that low-numbered slots whose passes keep being repeated
+        // cannot starve the slots after them.
         let in_order =
             self.pending_passes.range(self.cursor..).chain(self.pending_passes.range(..self.cursor));
         let slots: Vec<(Slot, Pass)> = in_order.map(|(&slot, &pass)| (slot, pass)).take(STEP_SLOTS).collect();

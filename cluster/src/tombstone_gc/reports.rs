@@ -1,4 +1,5 @@
-//! Per-slot GC progress reports: stores those of the other replicas, and builds this node's own.
+//! Reports of a replica's GC progress in each slot. This module stores the reports of the other replicas, and
+//! builds this node's own reports.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,14 +11,14 @@ use crate::node::NodeId;
 use crate::ring::Ring;
 use crate::time::MonoMicros;
 
-/// How long a report stays valid. A report is no longer true if its sender loses data and restarts, so this
-/// time is short enough to make that unlikely.
+/// How long a report stays valid. A report is no longer true if its sender loses data and restarts. This time
+/// is kept short, so that a sender is unlikely to do so while its report is still in use.
 pub(super) const REPORT_TTL: Duration = Duration::from_secs(100);
 
 /// The latest report of one peer.
 #[derive(Debug, Default)]
 struct PeerReport {
-    /// Sorted by slot.
+    /// The contents of the last complete report, sorted by slot.
     reports: Vec<RangeReport>,
     /// The sum of the `hidden` and `settled` watermarks of all slots in `reports`. Comparing the sums of two
     /// reports shows whether any of those watermarks has advanced.

@@ -10,9 +10,10 @@
 //!   repair mark.
 //!
 //! Orphaned rows exist for one of two reasons. Either an earlier attempt to delete them failed, in which case
-//! [`compute_floor`] deletes them. Or the record contains a counter or sibling cell of the node's current
-//! [`Actor`], and the actor's next write would be computed from that cell. In that case `compute_floor`
-//! switches the node to a new actor ID, so that its next call can delete the rows.
+//! [`compute_floor`] deletes them. Or they were kept on purpose, because the key has a counter cell or
+//! sibling cell of the node's current [`Actor`], and the actor's next write to the key would be computed from
+//! that cell. In that case `compute_floor` switches the node to a new actor ID, so that its next call can
+//! delete the rows.
 
 use gyre_storage::{Hlc, KeyRef, Record, SLOTS, Slot, StorageError, Store};
 
@@ -23,8 +24,8 @@ use crate::ring::Ring;
 /// The scan for orphaned rows reads at most this many keys, and this many bytes, at a time.
 const PAGE_KEYS: usize = 256;
 const PAGE_BYTES: usize = 256 << 10;
-/// A scan takes a range of 32-bit ring positions. A position consists of the slot, followed by this many bits
-/// of the key's hash.
+/// [`Store::scan`] takes a range of 32-bit ring positions. A position consists of the slot number, followed
+/// by this many bits of the key's hash.
 const SLOT_SHIFT: u32 = 18;
 
 /// The node whose retention floor is computed.
@@ -35,11 +36,12 @@ pub struct RowHolder {
     pub actor: Actor,
 }
 
-/// Computes the retention floor of `holder`. The result is at most `clock`, the node's hybrid logical clock
-/// at the start of the call, and is [`Hlc::ZERO`] while the node holds data of unknown age. Also deletes
-/// orphaned rows older than `delete_before`.
+/// Computes the retention floor of `holder`. The result is at most `clock`, which is the time of the node's
+/// hybrid logical clock at the start of the call. The result is [`Hlc::ZERO`] while the node has a repair
+/// mark on a slot of which it is not a replica, because the age of the missed rows is then unknown. Also
+/// deletes orphaned rows older than `delete_before`.
 ///
-/// Scans all slots that the node does not replicate, so call it on a thread that may block.
+/// This function scans all slots of which the node is not a replica, so call it on a thread that may block.
 pub fn compute_floor(
     store: &Store,
     ring: &Ring,

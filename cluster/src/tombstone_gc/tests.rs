@@ -1,4 +1,4 @@
-//! Tests of tombstone GC on several replicas with in-memory stores, including failures.
+//! Tests of tombstone GC on several replicas with in-memory stores. Some of the tests simulate failures.
 
 use gyre_storage::{Body, Cell, KeyRef, PurgeStep, Record, Row, SlotRun, Store, Version};
 
@@ -243,7 +243,7 @@ fn a_non_replica_that_holds_old_rows_blocks_the_watermark() {
 }
 
 #[test]
-fn nothing_is_purged_before_a_further_anti_entropy_session() {
+fn a_hidden_tombstone_is_purged_only_after_another_anti_entropy_session() {
     let mut world = World::new(3, 3);
     world.put(&[1, 2, 3], b"k", 0, None);
     world.repair(&[]);
@@ -254,8 +254,8 @@ fn nothing_is_purged_before_a_further_anti_entropy_session() {
     }
     world.run(60_000, &[]);
     assert!(world.watermark(1, b"k").hidden < clock(0));
-    // The first anti-entropy session lets the earlier watermark reach the `purged` phase. Only then can
-    // `hidden` advance to a watermark that is past the tombstone.
+    // The current watermark is older than the tombstone. The first of the two anti-entropy sessions below
+    // lets that watermark reach the `purged` phase. Only then can `hidden` advance past the tombstone.
     world.repair(&[]);
     world.run(60_000, &[]);
     world.repair(&[]);
@@ -295,7 +295,7 @@ fn a_single_node_purges_tombstones_without_peers() {
 }
 
 #[test]
-fn failed_steps_are_retried_and_reports_from_non_peers_ignored() {
+fn failed_steps_are_retried_and_reports_from_non_peers_are_ignored() {
     let ring = ring(2, 2);
     let no_watermarks = |_| GcWatermark::default();
     let mut core = TombstoneGc::new(NodeId(1), GRACE, ring, no_watermarks, MonoMicros(0), clock(0));
@@ -394,7 +394,7 @@ fn a_step_covers_many_slots_and_the_next_resumes_where_it_stopped() {
 
 /// An increment of a deleted key can start a new counter while the key's tombstone is still on disk. If
 /// `hidden` advanced past that counter before the tombstone was removed, the counter would be hidden along
-/// with it.
+/// with the tombstone.
 #[test]
 fn the_hidden_watermark_waits_until_earlier_dead_rows_are_removed() {
     let mut world = World::new(3, 3);
@@ -407,7 +407,8 @@ fn the_hidden_watermark_waits_until_earlier_dead_rows_are_removed() {
     {
         world.run(1_000, &[]);
     }
-    // Simulate a key that every removal pass has skipped because it was busy (being written, or with a hint).
+    // Simulate a key that every removal pass has skipped because the key was busy: it was being written, or
+    // the node held a hint for it.
     world.replicas.get_mut(&NodeId(2)).unwrap().core.slot_states[usize::from(slot)].removed = Hlc::ZERO;
     world.run(3 * GRACE_MS, &[]);
     let (blocked, other) = (world.watermark(2, b"k"), world.watermark(1, b"k"));
@@ -415,7 +416,7 @@ fn the_hidden_watermark_waits_until_earlier_dead_rows_are_removed() {
 }
 
 #[test]
-fn multipart_reports_round_trip_and_need_all_parts() {
+fn a_multipart_report_round_trips_and_is_ignored_if_a_part_is_missing() {
     let report = |slot: Slot| RangeReport {
         first: slot * 2,
         last: slot * 2 + 1,
@@ -450,7 +451,7 @@ fn multipart_reports_round_trip_and_need_all_parts() {
 }
 
 #[test]
-fn orphaned_rows_are_deleted_unless_recent_hinted_or_needed_by_the_actor() {
+fn a_non_replica_deletes_rows_unless_they_are_recent_have_a_hint_or_are_needed_by_its_actor() {
     let ring = ring(5, 3);
     let name = |number: usize| format!("k{number}").into_bytes();
     let is_foreign = |key: &[u8]| !ring.is_replica(NodeId(1), KeyRef::new(0, key).slot());

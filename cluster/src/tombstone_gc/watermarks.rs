@@ -25,9 +25,10 @@ const SLOT_GROUPS: u64 = 64;
 const CHECKS_PER_GRACE: u32 = 100;
 const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(60);
-/// An anti-entropy session settles a slot only if it starts at least this long after the `counted` watermark
-/// has advanced. The margin is longer than an increment takes from reading its key to committing its row, so
-/// the session covers the increments that were in progress at the time of the advance.
+/// An anti-entropy session counts toward settling a slot only if the session starts at least this long after
+/// the `counted` watermark has advanced. This margin is longer than the time between an increment's read of
+/// its key and the commit of its row, so the session covers the increments that were in progress at the time
+/// of the advance.
 const SETTLE_MARGIN: Duration = Duration::from_secs(20);
 /// Watermarks stay behind the verified times and the retention floors by a margin, which is the grace period
 /// divided by this number. A row may be delayed by up to that margin, for example because its coordinator or
@@ -40,7 +41,7 @@ const STEP_DELAY: Duration = Duration::from_millis(20);
 
 impl TombstoneGc {
     /// The minimum retention floor of all unexpired members; [`Hlc::ZERO`] if any member's floor is unknown.
-    /// Also updates the list of members that hold old data in the status.
+    /// Also updates `status.holding_old_data`.
     pub(super) fn min_retention_floor(&mut self, now: Now, retention_floors: &BTreeMap<NodeId, Hlc>) -> Hlc {
         let cutoff = Hlc::from_millis(now.wall.0.saturating_sub(millis(self.grace)));
         let floor_of = |member: &NodeId| retention_floors.get(member).copied().unwrap_or_default();
@@ -75,9 +76,9 @@ impl TombstoneGc {
                 Some(minimum) => self.next_watermarks(now, slot, state.watermark, minimum, retention_floor),
                 None => state.watermark,
             };
-            // If another replica has a higher `hidden` watermark, the reports of all replicas have already
-            // permitted it. Adopt it right away: Merkle trees omit hidden keys, so the replicas' trees differ
-            // for as long as their `hidden` watermarks do.
+            // If another replica has a higher `hidden` watermark, that replica has already checked against
+            // the reports of all replicas that the watermark is safe. Adopt it right away: Merkle trees omit
+            // hidden keys, so the replicas' trees differ for as long as their `hidden` watermarks differ.
             let may_hide = state.removed >= state.watermark.counted;
             let hidden_watermark =
                 if may_hide { watermark.hidden.max(peer_hidden_max) } else { state.watermark.hidden };
@@ -100,9 +101,12 @@ impl TombstoneGc {
         }
     }
 
-    /// Whether this node has been running long enough for the status to list a node that has not reported as
-    /// blocking GC. If some watermark has already advanced, the other nodes only need time to send a report.
-    /// Otherwise the cluster may be new, and GC has nothing to remove until one grace period has passed.
+    /// Whether this node has been running long enough to expect reports and retention floors from the other
+    /// nodes. Until then, the status lists no node as blocking GC.
+    ///
+    /// If any slot already has a watermark, this node waits only as long as the other nodes need to send a
+    /// report. Otherwise it waits for one grace period, because the cluster may be new, in which case GC has
+    /// nothing to remove before then.
     fn are_reports_due(&self, now: MonoMicros) -> bool {
         let has_watermark = self.slot_states.iter().any(|state| state.watermark.hidden > Hlc::ZERO);
         now.since(self.started_at) >= if has_watermark { REPORT_TTL.min(self.grace) } else { self.grace }
@@ -197,8 +201,8 @@ fn other_replicas<'a>(
     ring.replicas(slot).iter().filter(move |replica| **replica != node && !expired_members.contains(replica))
 }
 
-/// Whether `node` has completed anti-entropy for each of its slots, with every replica not in
-/// `expired_members`, since its disk was last empty.
+/// Whether `node` has compared each of its slots with every other replica by anti-entropy since it last
+/// started with an empty disk. Replicas in `expired_members` are ignored.
 pub fn is_fully_repaired(
     verified: &VerifiedTimes,
     ring: &Ring,

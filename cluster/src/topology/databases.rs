@@ -10,7 +10,7 @@ pub struct DatabaseRange {
 }
 
 impl DatabaseRange {
-    /// Database `db` alone.
+    /// The range that contains only database `db`.
     #[must_use]
     pub fn single(db: u8) -> DatabaseRange {
         DatabaseRange { first: db, last: db }

@@ -1,9 +1,10 @@
 //! Operator directives: the changes to the ring that operators have requested, such as the removal of a node.
 //!
-//! Each member has at most one directive, and so does the replication factor. Of two directives on the same
-//! subject, the one with the greater version wins. An owner without a directive keeps its current share of
-//! the ring. Any other member without a directive should receive the share that its own settings (`rack` and
-//! `vnodes`) specify.
+//! There is at most one directive for each member, and at most one for the replication factor. If two
+//! directives concern the same member, or both concern the replication factor, the one with the greater
+//! version wins. An owner without a directive keeps its current share of the ring. A member that has no
+//! directive and is not yet an owner should receive the share that its own settings (`rack` and `vnodes`)
+//! specify.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -122,8 +123,9 @@ impl Directive {
 }
 
 impl Topology {
-    /// Issues a directive at `version`, which must be newer than every version that this node knows.
-    /// Returns `false` if there is no such member or the directive is out of bounds.
+    /// Issues a directive for `member`. The directive gets the version `version`, which must be newer than
+    /// every version that this node knows. Returns `false` if there is no such member, or if the directive
+    /// has an invalid number of virtual nodes.
     pub fn set_directive(&mut self, member: NodeId, version: Version, directive: Directive) -> bool {
         let is_valid = self.members.contains_key(&member) && directive.is_valid();
         if is_valid {
@@ -132,7 +134,8 @@ impl Topology {
         is_valid
     }
 
-    /// Sets the desired replication factor at `version`. Returns `false` if it is out of bounds.
+    /// Issues a directive, with the version `version`, that sets the desired replication factor. Returns
+    /// `false` if `factor` is out of bounds.
     pub fn set_replication_factor(&mut self, version: Version, factor: u8) -> bool {
         let is_valid = (1..=REPLICATION_FACTOR_MAX).contains(&factor);
         if is_valid {
@@ -141,8 +144,8 @@ impl Topology {
         is_valid
     }
 
-    /// Cancels all pending changes to the ring, such as joins and departures, by issuing directives at
-    /// `version` that describe the ring as it is now.
+    /// Cancels all pending changes to the ring, such as joins and departures, by issuing directives that
+    /// describe the ring as it is now. These directives get the version `version`.
     pub fn cancel_pending_changes(&mut self, version: Version) {
         let desired = self.desired_layout();
         let layout = self.plan.layout.clone();
@@ -159,12 +162,12 @@ impl Topology {
     }
 
     /// Forced recovery: removes the owners in `lost` from the ring without a Paxos decision, for use when a
-    /// majority of the owners is gone. The directives that record the removal are issued at `version`.
+    /// majority of the owners is gone. The directives that record the removal get the version `version`.
     /// Returns `false` if no owner would remain.
     ///
-    /// An operator must have declared these nodes, or their disks, permanently lost. Data that only they held
-    /// is lost. An owner that has returned with an empty disk is removed too, and then joins again like a new
-    /// node.
+    /// An operator must have declared the nodes in `lost`, or their disks, permanently lost. Data that only
+    /// those nodes held is lost. If one of them has returned with an empty disk, it is removed from the ring
+    /// like the rest, but is not told to leave, so it then joins again like a new node.
     ///
     /// A forced recovery starts a new *era* ([`Plan::era`]): it increments the high bits of the epoch, so
     /// that the new epoch exceeds all earlier ones. If two nodes force a recovery concurrently, all nodes end
@@ -180,6 +183,8 @@ impl Topology {
                 self.set_directive(id, version, Directive::Leave { is_dead: true });
             }
         }
+        // The low bits of the new epoch are the time of the recovery, so a later recovery gets a higher
+        // epoch.
         let epoch = (self.plan.era() + 1) << ERA_SHIFT | (version.hlc.millis() & ((1 << ERA_SHIFT) - 1));
         let layout = Layout { owners, ..self.plan.layout.clone() };
         self.plan = Plan { epoch, routed_since: epoch, layout, transition: None };
@@ -195,8 +200,8 @@ impl Topology {
     }
 
     /// The layout that the ring should have, given the members and the directives. In this layout, the tokens
-    /// of a joining node are derived from its own ID. The node may still inherit the tokens of a departing
-    /// node when the transition starts.
+    /// of a joining node are derived from its own ID. That choice is provisional: when the ring transition
+    /// starts, the joining node may inherit the tokens of a departing node instead.
     #[must_use]
     pub fn desired_layout(&self) -> Layout {
         let layout = &self.plan.layout;

@@ -1,10 +1,11 @@
 //! Member expiry: invalidates the data of a member that was down for longer than tombstones are kept.
 //!
-//! Tombstone GC removes a tombstone once all replicas have it and it is older than the grace period. A member
-//! that stays down longer would block GC indefinitely, so the other members continue GC without it, and the
-//! absent member *expires*. An expired member may have missed a tombstone that is now gone, in which case its
-//! data would resurrect the deleted key. Expiry is recorded in the topology, because a node that runs GC
-//! without a member must be sure that all other nodes reject that member's data.
+//! Tombstone GC removes a tombstone once the tombstone is on all replicas and is older than the grace period.
+//! A member that stays down for longer than the grace period would block GC until it returned, so the other
+//! members continue GC without it, and the absent member *expires*. An expired member may have missed a
+//! tombstone that is now gone, in which case its data would resurrect the deleted key. Expiry is recorded in
+//! the topology, because a node that runs GC without a member must be sure that all other nodes reject that
+//! member's data.
 
 use std::collections::BTreeSet;
 
@@ -18,13 +19,14 @@ use crate::wire::{Malformed, Reader};
 pub struct MemberExpiry {
     /// The member's incarnation when it expired. Never zero.
     pub incarnation: u64,
-    /// The incarnation with which the member returned with an empty store, which is greater than
-    /// `incarnation`. Zero until the member returns in that way.
+    /// The member's incarnation when it returned with an empty store, or zero if that has not happened yet. A
+    /// nonzero value is greater than `incarnation`.
     pub rejoin_incarnation: u64,
 }
 
 impl MemberExpiry {
-    /// Whether the data that the member holds under `incarnation` is expired.
+    /// Whether this expiry applies to the data that the member holds while its incarnation number is
+    /// `incarnation`.
     ///
     /// Until the member returns with an empty store, the result is `true` for every incarnation, because a
     /// restart raises the incarnation without wiping the disk.
@@ -64,8 +66,8 @@ impl Topology {
             && self.merge_expiry(member, MemberExpiry { incarnation, rejoin_incarnation: 0 })
     }
 
-    /// Records that the expired `member` has returned with an empty store as `incarnation`. Returns whether
-    /// anything changed.
+    /// Records that the expired `member` has returned with an empty store and the incarnation number
+    /// `incarnation`, which also becomes its disk ID. Returns whether anything changed.
     pub fn rejoin_empty(&mut self, member: NodeId, incarnation: u64) -> bool {
         let Some(expiry) = self.expiries.get(&member).filter(|expiry| expiry.covers(incarnation)) else {
             return false;
@@ -77,7 +79,8 @@ impl Topology {
         rejoined.is_valid() && self.merge_expiry(member, rejoined)
     }
 
-    /// Whether the data that `member` holds under `incarnation` is expired, so that all nodes must reject it.
+    /// Whether `member` is expired while its incarnation number is `incarnation`. If so, all nodes must
+    /// reject its data.
     #[must_use]
     pub fn is_expired(&self, member: NodeId, incarnation: u64) -> bool {
         self.expiries.get(&member).is_some_and(|expiry| expiry.covers(incarnation))

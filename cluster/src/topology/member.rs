@@ -55,7 +55,7 @@ impl fmt::Display for Endpoint {
 /// A member's lifecycle state ([`Topology::state`](super::Topology::state)).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberState {
-    /// The member was admitted to an existing cluster. It coordinates requests, but owns no slots yet.
+    /// The member has been admitted to an existing cluster. It coordinates requests, but owns no slots yet.
     Joining,
     /// The member owns its share of the ring.
     Active,
@@ -84,14 +84,15 @@ impl MemberState {
 /// The topology's entry for one node.
 ///
 /// Entries with the same ID are totally ordered: by (incarnation, revision), then by the remaining fields.
-/// Merging keeps the greatest, so the result does not depend on arrival order.
+/// Merging topologies keeps the greatest entry, so the result does not depend on the order in which the
+/// topologies arrive.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Member {
-    /// The node.
+    /// The node's ID.
     pub id: NodeId,
     /// The node's incarnation, which increases with each process start.
     pub incarnation: u64,
-    /// The number of changes to this entry within the incarnation.
+    /// The number of times that this entry has changed since `incarnation` last increased.
     pub revision: u64,
     /// The disk ID: the incarnation at which the node started with an empty disk. An owner's Paxos votes
     /// count only while this ID equals the one in its [`OwnerShare`](super::OwnerShare), because a node that
@@ -107,8 +108,8 @@ pub struct Member {
     /// The configured rack, or failure domain. With `None`, the node is treated as the only node of a
     /// separate rack.
     pub rack: Option<String>,
-    /// The configured number of virtual nodes, at most [`VNODES_MAX`]. The rack and the number that the ring
-    /// actually uses may differ from the configured ones: they are in the node's
+    /// The configured number of virtual nodes, at most [`VNODES_MAX`]. The ring does not necessarily use the
+    /// configured `rack` and `vnodes`. The values that it uses are in the node's
     /// [`OwnerShare`](super::OwnerShare).
     pub vnodes: u32,
     /// The version of Gyre that the node runs.

@@ -2,7 +2,8 @@
 //! ring transition is in progress, if any.
 //!
 //! The owners decide each change to the plan by Paxos ([`crate::paxos`]), and each change starts a new epoch.
-//! Both sides of a network partition therefore only ever use rings that a majority chose.
+//! Even during a network partition, a node therefore uses only rings that a majority of the owners has
+//! chosen.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,14 +15,16 @@ use crate::paxos::Voter;
 use crate::ring::{Ring, RingMember, VNODES_MAX};
 use crate::wire::{Malformed, Reader, put_count, put_option, put_text};
 
-/// An epoch shifted right by this many bits is its era, which counts forced recoveries ([`Plan::era`]).
+/// Shifting an epoch right by this many bits gives its *era*: the number of forced recoveries so far
+/// ([`Plan::era`]).
 pub(super) const ERA_SHIFT: u32 = 48;
 
 /// One node's share of the ring.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct OwnerShare {
-    /// The node's [`Member::disk_id`](super::Member::disk_id) when it became an owner. If the node has lost
-    /// its disk since, it has lost its Paxos promises and has no vote.
+    /// The node's [`Member::disk_id`](super::Member::disk_id) when it became an owner. If the node loses its
+    /// disk, it also loses its Paxos promises, so it may not vote until a new plan records its new disk ID
+    /// here.
     pub disk_id: u64,
     /// The node's failure domain. With `None`, the node is treated as the only node of a separate rack.
     pub rack: Option<String>,
@@ -48,7 +51,8 @@ pub enum TransitionPhase {
     /// The new owners copy the data of the slots that they will own. Requests still go to the old owners
     /// only.
     Streaming,
-    /// Each request needs a joint quorum of old and new owners, while the remaining differences are streamed.
+    /// Each request needs a joint quorum of the old and the new owners. Meanwhile, the new owners copy the
+    /// rows that they still lack.
     Bridge,
 }
 
@@ -68,7 +72,8 @@ pub struct RingTransition {
 pub struct Rings {
     /// The current ring.
     pub current: Arc<Ring>,
-    /// The ring that routes requests. In the bridge phase it includes the new owners.
+    /// The ring that routes requests. It is the same as `joint` in the bridge phase, and the same as
+    /// `current` at all other times.
     pub routing: Arc<Ring>,
     /// The ring of all nodes that store a slot or are about to. During either phase of a transition, it
     /// includes both the old and the new owners.
@@ -85,14 +90,15 @@ impl Default for Rings {
 }
 
 /// The layout of the ring and the state of any transition, as decided for one epoch. See the [module](self).
-/// Plans are ordered by epoch, and plans with the same epoch are equal.
+/// Plans are ordered by epoch. Paxos decides only one plan for each epoch, so plans with the same epoch are
+/// equal.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Plan {
     /// The plan's sequence number. It is 1 at bootstrap, and each Paxos decision increments it. A forced
     /// recovery makes it jump ahead ([`Plan::era`]).
     pub epoch: u64,
-    /// The epoch since which requests have been routed by the current [`Rings::routing`]. Epochs that do not
-    /// affect routing, such as the start of the streaming phase, leave this field unchanged.
+    /// The epoch in which the ring that now routes requests ([`Rings::routing`]) took effect. Epochs that do
+    /// not affect routing, such as the start of the streaming phase, leave this field unchanged.
     pub routed_since: u64,
     /// The current layout.
     pub layout: Layout,
@@ -185,7 +191,7 @@ impl Plan {
         self.epoch >> ERA_SHIFT
     }
 
-    /// The Paxos acceptors for the next epoch.
+    /// The Paxos acceptors that decide the plan of the next epoch: the current owners.
     #[must_use]
     pub fn voters(&self) -> Vec<Voter> {
         self.layout.owners.iter().map(|(&node, share)| Voter { node, disk_id: share.disk_id }).collect()
@@ -204,7 +210,8 @@ impl Plan {
         Rings { current, routing, joint }
     }
 
-    /// Encodes the plan, for the topology and as a value for [`crate::paxos`].
+    /// Encodes the plan. The result is part of an encoded topology, and is also the value that is proposed in
+    /// [`crate::paxos`].
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
@@ -223,6 +230,7 @@ impl Plan {
         out
     }
 
+    /// Reads one plan from `reader`. Unlike [`Plan::decode`], it allows further bytes to follow the plan.
     pub(super) fn read(reader: &mut Reader<'_>) -> Result<Plan, Malformed> {
         let (epoch, routed_since) = (reader.u64()?, reader.u64()?);
         let layout = Layout::decode(reader)?;
@@ -248,7 +256,7 @@ impl Plan {
     /// Decodes a plan that occupies all of `bytes`.
     ///
     /// # Errors
-    /// [`Malformed`].
+    /// [`Malformed`] if `bytes` are not an encoded plan.
     pub fn decode(bytes: &[u8]) -> Result<Plan, Malformed> {
         let mut reader = Reader::new(bytes);
         let plan = Plan::read(&mut reader)?;

@@ -47,9 +47,9 @@ fn any_member(id: u64) -> impl Strategy<Value = Member> {
 fn any_topology() -> impl Strategy<Value = Topology> {
     let members = vec(1u64..6, 0..6).prop_flat_map(|ids| ids.into_iter().map(any_member).collect::<Vec<_>>());
     let flush_version = (1u64..4, 0u64..4).prop_map(|(hlc, node)| Version { hlc: Hlc(hlc), node });
-    let expiry = (1u64..4, 0u64..3).prop_map(|(incarnation, later)| MemberExpiry {
+    let expiry = (1u64..4, 0u64..3).prop_map(|(incarnation, restarts)| MemberExpiry {
         incarnation,
-        rejoin_incarnation: if later == 0 { 0 } else { incarnation + later },
+        rejoin_incarnation: if restarts == 0 { 0 } else { incarnation + restarts },
     });
     let expiries = btree_map((1u64..6).prop_map(NodeId), expiry, 0..3);
     let directive = prop_oneof![
@@ -62,11 +62,12 @@ fn any_topology() -> impl Strategy<Value = Topology> {
             let members = members.into_iter().map(|member| (member.id, member)).collect();
             let mut topology = Topology { members, flush_versions, plan, expiries, ..cluster(&[]) };
             for (id, hlc, directive) in directives {
-                // In a real cluster, different directives have different versions, so derive the version from
-                // the member and the kind of directive.
+                // In a real cluster, different directives have different versions. To imitate that, derive
+                // the version's node ID from the member and the kind of directive.
                 let node = id * 8 + u64::from(matches!(directive, Directive::Leave { .. }));
                 topology.set_directive(NodeId(id), Version { hlc: Hlc(hlc), node }, directive);
             }
+            // This arbitrary condition gives only some topologies a directive for the replication factor.
             if topology.flush_versions.len() == 2 {
                 topology.set_replication_factor(Version { hlc: Hlc(1), node: 1 }, 2);
             }
@@ -137,24 +138,24 @@ proptest! {
     }
 
     #[test]
-    fn corrupt_bytes_are_rejected_or_decode_canonically(topology in any_topology(), index: usize, byte: u8) {
+    fn corrupt_bytes_are_rejected_or_round_trip_exactly(topology in any_topology(), index: usize, byte: u8) {
         let mut bytes = topology.encode();
         let index = index % bytes.len();
         bytes[index] = byte;
         if let Ok(decoded) = Topology::decode(&bytes) {
-            prop_assert_eq!(decoded.encode(), bytes, "a decoded topology has a canonical encoding");
+            prop_assert_eq!(decoded.encode(), bytes, "encoding it again must give the same bytes");
         }
     }
 
     #[test]
-    fn random_bytes_are_rejected(mut bytes in vec(any::<u8>(), 0..200)) {
+    fn random_input_never_causes_a_panic_and_is_rejected_if_short(mut bytes in vec(any::<u8>(), 0..200)) {
         bytes.insert(0, FORMAT);
         prop_assert!(Topology::decode(&bytes).is_err() || bytes.len() > 30);
     }
 }
 
 #[test]
-fn merging_another_cluster_fails_with_an_error_that_names_both() {
+fn merging_the_topology_of_another_cluster_fails_with_an_error_that_names_both_clusters() {
     let ours = cluster(&[1]);
     let assert_rejected = |theirs: Topology, texts: [&str; 2]| {
         let mut merged = ours.clone();
@@ -167,7 +168,7 @@ fn merging_another_cluster_fails_with_an_error_that_names_both() {
 }
 
 #[test]
-fn an_unknown_format_is_rejected_with_its_number() {
+fn an_unknown_format_is_rejected_with_an_error_that_reports_the_format_number() {
     let mut bytes = cluster(&[1]).encode();
     bytes[0] = 9;
     assert_eq!(Topology::decode(&bytes), Err(TopologyError::UnsupportedFormat { found: 9 }));
@@ -201,7 +202,7 @@ fn directives_set_the_desired_layout_until_they_are_canceled() {
     );
     assert!(
         !topology.set_directive(NodeId(9), version_at(1), Directive::Leave { is_dead: true }),
-        "not a member"
+        "node 9 is not a member"
     );
     assert!(
         topology.set_replication_factor(version_at(1), 2)
@@ -272,7 +273,7 @@ fn a_restarted_member_keeps_its_share_of_the_ring() {
 }
 
 #[test]
-fn member_count_and_vnodes_are_limited() {
+fn the_numbers_of_members_and_of_vnodes_are_limited() {
     let mut topology = cluster(&(1..=MEMBERS_MAX as u64).collect::<Vec<_>>());
     assert_eq!(topology.admit(&member(20_000)), Err(TopologyError::TooManyMembers));
     assert_eq!(topology.merge(&cluster(&[20_000])), Err(TopologyError::TooManyMembers));
@@ -301,14 +302,14 @@ fn endpoints_display_as_host_and_port_with_brackets_for_ipv6() {
 fn a_member_stays_expired_until_it_rejoins_empty() {
     let id = NodeId(2);
     let mut topology = cluster(&[1, 2, 3]);
-    assert!(!topology.expire_member(id, 5), "not the recorded incarnation");
-    assert!(!topology.expire_member(NodeId(9), 1), "not a member");
+    assert!(!topology.expire_member(id, 5), "the topology records incarnation 1, not 5");
+    assert!(!topology.expire_member(NodeId(9), 1), "node 9 is not a member");
     assert!(topology.expire_member(id, 1) && !topology.expire_member(id, 1));
     assert_eq!(topology.expired_members(), BTreeSet::from([id]));
-    // The member keeps restarting with its old data.
+    // The member stays expired, however often it restarts with its old data.
     topology.renew(&Member { incarnation: 4, ..member(2) }).unwrap();
     assert!(topology.is_expired(id, 4) && topology.is_expired(id, 77) && !topology.is_expired(NodeId(1), 1));
-    assert!(!topology.rejoin_empty(id, 1), "the incarnation must be higher");
+    assert!(!topology.rejoin_empty(id, 1), "rejoining requires a higher incarnation than the expired one");
     assert!(topology.rejoin_empty(id, 5) && !topology.rejoin_empty(id, 5));
     assert!(
         topology.is_expired(id, 4) && !topology.is_expired(id, 5) && topology.expired_members().is_empty()
@@ -327,8 +328,8 @@ fn readmission_after_disk_loss_ends_a_members_expiry() {
 }
 
 #[test]
-fn forced_recovery_starts_an_era_above_all_earlier_epochs() {
-    let version_at = |hlc| Version { hlc: Hlc::from_millis(hlc), node: 1 };
+fn a_forced_recovery_creates_a_plan_that_supersedes_all_earlier_plans() {
+    let version_at = |millis| Version { hlc: Hlc::from_millis(millis), node: 1 };
     let mut topology = cluster(&[1, 2, 3]);
     topology.plan.epoch = 900;
     let (mut earlier, mut later) = (topology.clone(), topology.clone());

@@ -21,8 +21,9 @@ impl TransactionId {
     }
 }
 
-/// The part of a transaction that concerns one key: the state in which the transaction has read the key, and
-/// the rows that it writes to the key. A transaction has one part for each key that it accesses.
+/// The part of a transaction that concerns one key: the digest of the record that the transaction has read,
+/// and the rows that the transaction writes to the key. A transaction has one part for each key that it
+/// accesses.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Part {
     pub(crate) key: KeyBuf,
@@ -31,8 +32,8 @@ pub struct Part {
     /// The rows that the transaction writes to the key, or [`Record::ABSENT`] if it only reads the key.
     pub rows: Record,
     /// Whether participants must lock the key and check that its record still has the digest `read_digest`.
-    /// They do neither at the consistency level ONE, or if too few of the key's replicas are up to form a
-    /// quorum without fallbacks.
+    /// This is `false` at the consistency level ONE, and also if the key's live replicas are too few to form
+    /// a quorum without fallbacks.
     pub(crate) needs_validation: bool,
 }
 
@@ -53,7 +54,7 @@ impl Part {
         !self.rows.is_absent()
     }
 
-    /// Whether this part is valid at a replica that holds `record`: the key is unchanged since the
+    /// Whether this part is valid at a replica that holds `record`: the key has not changed since the
     /// transaction read it, and any rows that the transaction writes are newer than the record.
     pub(crate) fn matches(&self, record: &Record) -> bool {
         let is_newest = !self.writes() || record.newest_version() < self.rows.newest_version();
@@ -71,7 +72,7 @@ pub struct TransactionMembers {
     pub(crate) nodes: Vec<NodeId>,
     /// The slot of the key whose replicas were chosen as the acceptors.
     pub(crate) slot: Slot,
-    /// The epoch of the ring from which these nodes were chosen.
+    /// The epoch of the ring that was used to choose `acceptors` and `nodes`.
     pub(crate) epoch: u64,
 }
 
@@ -79,16 +80,17 @@ pub struct TransactionMembers {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Intent {
     pub id: TransactionId,
-    /// When the transaction first tried to commit. This time prevents deadlock (wait-die): a transaction
-    /// waits for a key that a younger transaction has locked, but aborts if an older one has locked it.
+    /// When the transaction first tried to commit. This time determines the transaction's age for the
+    /// wait-die rule, which prevents deadlock: a transaction waits for a key that a younger transaction has
+    /// locked, but aborts if an older one has locked the key.
     pub(crate) started_at: Hlc,
     /// The total size of the keys and rows that the transaction writes, across all nodes. The larger it is,
     /// the longer the timeouts that participants use for the transaction.
     pub(crate) total_bytes: u32,
     pub(crate) quorum_mode: QuorumMode,
-    /// The nodes of the transaction. `None` if the transaction only reads, in which case the participant
-    /// validates the keys but persists nothing.
+    /// The nodes that take part in the commit. `None` if the transaction only reads, in which case the
+    /// participant validates the keys but persists nothing.
     pub(crate) members: Option<TransactionMembers>,
-    /// One [`Part`] for each key of the transaction for which the participant is a replica or a fallback.
+    /// The transaction's parts for those keys that this participant stores, as a replica or as a fallback.
     pub parts: Vec<Part>,
 }

@@ -1,11 +1,11 @@
 //! Transactions: atomic reads and writes of several keys, by optimistic concurrency control.
 //!
 //! 1. A transaction runs on a [`WriteSet`], which despite its name also holds the read set: it contains every
-//!    record that the transaction has read, with the transaction's own rows applied on top. The run has no
-//!    external effect, so it can be discarded and repeated.
+//!    record that the transaction has read, with the transaction's own rows applied on top. Running the
+//!    transaction has no external effect, so its result can be discarded and it can be run again.
 //! 2. The transaction is [committed](crate::coordinator::Coordinator::commit) by two-phase commit. A majority
-//!    of each key's replicas checks that the key is unchanged since it was read, and persists an [`Intent`].
-//!    The outcome is then decided by [Paxos](paxos).
+//!    of each key's replicas checks that the key has not changed since the transaction read it, and persists
+//!    the transaction's writes as an [`Intent`]. The outcome is then decided by [Paxos](paxos).
 //! 3. If a key has changed since it was read, the transaction runs again.
 
 mod intent;

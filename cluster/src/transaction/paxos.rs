@@ -1,22 +1,27 @@
 //! Agreement on whether a transaction commits: Paxos Commit (Gray and Lamport, 2006), with one Paxos instance
 //! per transaction.
 //!
-//! The coordinator owns ballot zero. It proposes *commit* at that ballot, without phase 1, once a majority of
-//! each key's replicas has prepared. Any other node of the transaction may run a higher ballot: it asks a
-//! majority of the acceptors for their last votes, and proposes the decision of the vote with the highest
-//! ballot, or *abort* if none of them has voted.
+//! The *nodes of a transaction* are its coordinator, its participants and its Paxos acceptors. The acceptors
+//! are replicas of one of the transaction's keys.
+//!
+//! Only the coordinator may use ballot zero. It proposes *commit* at that ballot, without Paxos phase 1, once
+//! a majority of each key's replicas has prepared. If the coordinator fails, any other node of the
+//! transaction may finish the transaction with a higher ballot: that node asks a majority of the acceptors
+//! for their last votes, and proposes the decision of the vote with the highest ballot, or *abort* if none of
+//! them has voted.
 //!
 //! Deviations from the paper:
 //!
 //! - The paper runs one Paxos instance per participant. Gyre runs one per transaction, and each node keeps
 //!   its state in a [`TransactionRecord`], similar to CockroachDB's transaction records.
-//! - Transaction records are deleted once every node of the transaction knows the decision. A delayed request
-//!   must not make an acceptor vote again after that. An acceptor therefore votes at ballot zero only while
-//!   it holds the intent, and at a higher ballot only if that is the ballot that it promised last.
+//! - Transaction records are deleted once every node of the transaction knows the decision. An acceptor that
+//!   has deleted its record has forgotten its vote, so a delayed request must not make it vote again. An
+//!   acceptor therefore votes at ballot zero only while it holds the intent. It votes at a higher ballot only
+//!   if its record shows that ballot as its latest promise.
 //! - An acceptor that may have lost its transaction record [abstains](PaxosReply::Abstained).
 //!
-//! The protocol relies on the links between nodes to deliver each request at most once.
-//! `cluster/tests/commit` model-checks these types.
+//! The protocol relies on the links between nodes to deliver each request at most once. The tests in
+//! `cluster/tests/commit` model-check the protocol, using the types of this module.
 
 /// The outcome of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -36,14 +41,14 @@ impl Ballot {
     /// The coordinator's ballot.
     pub const ZERO: Ballot = Ballot { round: 0, node: 0 };
 
-    /// A ballot of `node` that is higher than this one.
+    /// A ballot that is higher than this one, for the proposer with the node ID `node`.
     #[must_use]
     pub const fn next(self, node: u64) -> Ballot {
         Ballot { round: self.round.saturating_add(1), node }
     }
 }
 
-/// A decision that was proposed at a ballot.
+/// A proposed decision, and the ballot at which it was proposed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Vote {
     pub ballot: Ballot,
@@ -69,14 +74,14 @@ pub enum PaxosRequest {
 pub enum PaxosReply {
     /// The acceptor has promised `ballot`. `accepted` is its last vote, if any.
     Promised { ballot: Ballot, accepted: Option<Vote> },
-    /// The acceptor has accepted the proposal of this ballot.
+    /// The acceptor has accepted the decision that was proposed at the given ballot.
     Accepted(Ballot),
     /// The acceptor has refused the request. The value is the ballot that it promised last.
     Rejected(Ballot),
     /// The node knows the decision, and has applied or discarded its intent.
     Decided(Decision),
-    /// The acceptor does not vote, because it may have lost its transaction record together with other data
-    /// on its disk, or because it has left the cluster.
+    /// The acceptor does not vote, either because it has lost data and its transaction record may be among
+    /// that data, or because it has left the cluster.
     Abstained,
 }
 
@@ -132,10 +137,8 @@ pub enum NextStep {
     Pending,
     /// Phase 1 has succeeded: send [`PaxosRequest::Accept`] to the acceptors whose bits are set in
     /// `acceptors`.
-    Propose {
-        vote: Vote,
-        acceptors: u8,
-    },
+    Propose { vote: Vote, acceptors: u8 },
+    /// The decision is final.
     Decided(Decision),
     /// This ballot cannot succeed. A higher one may.
     Failed,
@@ -158,12 +161,13 @@ pub struct Proposer {
     granted: u8,
     /// The acceptors that have rejected the request, or from which no reply will arrive.
     failed: u8,
+    /// The acceptors that have replied with [`PaxosReply::Abstained`].
     abstained: u8,
 }
 
 impl Proposer {
-    /// Starts `ballot` with the given number of `acceptors`. The caller must then send them
-    /// [`PaxosRequest::Commit`] if `ballot` is zero, and [`PaxosRequest::Promise`] otherwise.
+    /// Creates the proposer for `ballot`. `acceptors` is the number of acceptors. The caller must then send
+    /// the acceptors [`PaxosRequest::Commit`] if `ballot` is zero, and [`PaxosRequest::Promise`] otherwise.
     ///
     /// # Panics
     /// If `acceptors` is not between 1 and 8.
@@ -208,7 +212,7 @@ impl Proposer {
         2 * (self.granted.count_ones() + 1) > self.acceptors.count_ones()
     }
 
-    /// Moves to phase 2 if the replies allow it, and returns what is needed next.
+    /// Moves to phase 2 if the replies allow it, and returns the caller's next step.
     pub fn advance(&mut self) -> NextStep {
         if let Some(decision) = self.learned {
             return NextStep::Decided(decision);

@@ -1,9 +1,10 @@
 //! The encoding of intents, transaction records and Paxos messages. It is used both between nodes and on
 //! disk, in the *transaction log* (the store's `transactions` column family).
 //!
-//! In the grammar below, `|` separates consecutive fields, and `{ x }` is any number of `x`. A *part*
-//! ([`Part`]) is what the transaction reads and writes for one key. Its `rows` are an encoded [`Record`],
-//! whereas `state` is a [`TransactionRecord`].
+//! In the grammar below, `|` separates consecutive fields, `{ x }` is any number of `x`, and `option of x` is
+//! either the byte 0, or the byte 1 followed by `x`. A `part` ([`Part`]) describes what the transaction reads
+//! and writes for one key, and its field `rows` is an encoded [`Record`]. `state` is the encoding of a
+//! [`TransactionRecord`], which is a node's Paxos state for the transaction.
 //!
 //! ```text
 //! intent  = id: hlc u64, node u64 | started_at u64 | total_bytes u32 | is_strict u8 | option of members | { part }
@@ -62,6 +63,7 @@ impl Intent {
         let quorum_mode = if reader.bool()? { QuorumMode::Strict } else { QuorumMode::Sloppy };
         let members = reader.option(TransactionMembers::read)?;
         let mut parts = Vec::new();
+        // No count precedes the parts, so read parts until no bytes remain.
         while reader.end().is_err() {
             let (db, needs_validation) = (reader.u8()?, reader.bool()?);
             let (key, read_digest) =
@@ -222,19 +224,19 @@ mod tests {
 
     proptest! {
         #[test]
-        fn intents_round_trip_and_corruption_never_panics(
+        fn intents_round_trip_and_decoding_corrupt_bytes_never_panics(
             parts in prop::collection::vec(part(), 0..5),
             members in prop::option::of(members()),
-            cut in any::<prop::sample::Index>(),
-            flip in any::<(prop::sample::Index, u8)>(),
+            truncate_at in any::<prop::sample::Index>(),
+            corruption in any::<(prop::sample::Index, u8)>(),
         ) {
             let id = TransactionId(Version { hlc: Hlc(7), node: 3 });
             let intent = Intent { id, started_at: Hlc(5), total_bytes: 9, quorum_mode: QuorumMode::Strict, members, parts };
             let mut bytes = intent.encode();
             prop_assert_eq!(Intent::decode(&bytes), Ok(intent));
-            let _ = Intent::decode(&bytes[..cut.index(bytes.len())]);
-            let at = flip.0.index(bytes.len());
-            bytes[at] ^= flip.1;
+            let _ = Intent::decode(&bytes[..truncate_at.index(bytes.len())]);
+            let at = corruption.0.index(bytes.len());
+            bytes[at] ^= corruption.1;
             let _ = Intent::decode(&bytes);
         }
     }

@@ -14,8 +14,10 @@ use crate::topology::DatabaseRange;
 #[derive(Debug, Default)]
 pub struct WriteSet {
     keys: HashTable<Entry>,
+    /// The total size of the rows that the transaction has written.
     written_bytes: usize,
-    /// The bytes that the transaction's writes spend on repeating a long key name in the row of every element
+    /// On disk, the row of every element repeats the name of its collection. This field counts the extra
+    /// bytes that long key names add to the transaction's writes in that way
     /// ([`gyre_storage::repeated_name_bytes`]). The limit on these bytes applies to the sum over all writes,
     /// because the writes are committed together.
     repeated_name_bytes: usize,
@@ -36,14 +38,14 @@ struct Entry {
 pub struct WriteSetEnv<'a> {
     /// The current time, which is frozen while the transaction runs.
     pub now: UnixMillis,
-    /// The actor under which this node writes its own cells of a key. See
-    /// [`CoordinatorConfig`](crate::coordinator::CoordinatorConfig).
+    /// This node's actor ID. It identifies the cells of a key that only this node writes, such as its sibling
+    /// cell. See [`CoordinatorConfig`](crate::coordinator::CoordinatorConfig).
     pub actor: u64,
-    /// The ID that takes the place of `actor` when this node modifies a collection or increments a counter.
-    /// The node switches to a new writer ID whenever one of its writes may be stored on other replicas but
-    /// not locally.
+    /// The *writer ID*, which takes the place of `actor` when the transaction modifies a collection or
+    /// increments a counter. The node switches to a new writer ID whenever one of its writes may be stored on
+    /// other replicas but not locally, so that its later writes cannot overwrite that write.
     pub writer_id: u64,
-    /// Returns a new version from this node's clock that is later than the given version.
+    /// A function that takes a version, and returns a new, later version from this node's clock.
     pub stamp: &'a dyn Fn(Version) -> Version,
 }
 
@@ -81,7 +83,8 @@ impl WriteSet {
     /// a causal context.
     ///
     /// # Errors
-    /// The key's record does not permit the operation. The write set is then unchanged.
+    /// If the operation cannot be applied to the key's record, for example because the key has the wrong
+    /// type. The write set is then unchanged.
     pub fn apply_rmw(
         &mut self,
         key: KeyRef<'_>,
@@ -94,9 +97,9 @@ impl WriteSet {
             Rmw::Collection { .. } => env.writer_id,
             // Do not use the counter cell of `env.actor`, which an `INCR` outside a transaction updates from
             // the local record alone. If this transaction ends up in doubt, its rows may be stored only on
-            // other replicas, and such an `INCR` would overwrite them. A cell derived from the writer ID is
-            // safe: the node switches to a new writer ID in that case, so its next increment goes to another
-            // cell.
+            // other replicas, and such an `INCR` would overwrite them. A cell whose ID is derived from the
+            // writer ID is safe: if the transaction ends up in doubt, the node switches to a new writer ID,
+            // so its next increment goes to another cell.
             Rmw::Add { .. } => env.writer_id.wrapping_add(1),
             _ => env.actor,
         };
@@ -121,12 +124,12 @@ impl WriteSet {
         Ok(effect.reply)
     }
 
-    /// The size of the write set, in bytes.
+    /// The total size of the rows that the transaction has written, in bytes.
     pub fn written_bytes(&self) -> usize {
         self.written_bytes
     }
 
-    /// Drops the keys of `databases`, which have been flushed.
+    /// Removes all keys of `databases` from the write set. Call it when those databases have been flushed.
     pub fn flush(&mut self, databases: DatabaseRange) {
         self.keys.retain(|entry| !databases.iter().any(|db| db == entry.key.key().db));
     }
@@ -217,7 +220,7 @@ mod tests {
         }
         assert_eq!(run(&mut write_set, b"n", &Rmw::Add { delta: 2 }), Ok(RmwReply::Integer(7)));
         let actors = write_set.get(key_ref(b"n")).unwrap().counters().map(|cell| cell.actor);
-        assert!(actors.eq([9]), "a transaction does not write the cell of a plain INCR");
+        assert!(actors.eq([9]), "a transaction must not share a counter cell with a plain INCR");
         assert_eq!(run(&mut write_set, b"n", &set(b"1")), Ok(RmwReply::Done));
         assert_eq!(run(&mut write_set, b"n", &Rmw::Add { delta: 2 }), Ok(RmwReply::Integer(3)));
         for member in [&b"a"[..], b"b"] {
@@ -249,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn key_counts_and_scans_include_the_writes_of_the_transaction() {
+    fn key_counts_and_scans_within_a_transaction_reflect_its_writes() {
         let mut write_set = WriteSet::default();
         for (key, record) in
             [(&b"gone"[..], record_of(b"1")), (b"new", Record::ABSENT), (b"same", record_of(b"1"))]

@@ -8,13 +8,14 @@
 //! 1. **Streaming**: the new owners copy the data of the slots that they will own, using ordinary
 //!    anti-entropy. Requests still go to the old owners only.
 //! 2. **Bridge**: each request needs a joint quorum of the old and the new owners. Meanwhile each old owner
-//!    sets a *fence*, after which it rejects requests routed by an earlier plan, so a coordinator that still
-//!    uses an earlier plan cannot reach a majority. The new owners then run anti-entropy again with enough
-//!    fenced old owners, after which they hold every acknowledged write.
+//!    sets a *fence*: from then on, it rejects requests that were routed by an earlier plan. A coordinator
+//!    that still uses an earlier plan can therefore no longer reach a majority. Each new owner then runs
+//!    anti-entropy again, with so many fenced old owners that every majority of the old owners includes one
+//!    of them. After that, the new owners hold every acknowledged write.
 //!
 //! The new ring then takes effect. Until that point the transition can be rolled back. The protocol is
 //! model-checked exhaustively in `cluster/tests/transition`. This module determines which plan to propose
-//! next, and when.
+//! next, and when to propose it.
 //!
 //! Every member runs this module's state machine, [`Transition`], once a second, and gossips its own
 //! [`TransitionProgress`]. Once all involved nodes have finished the current phase, the owners propose the
@@ -43,16 +44,18 @@ pub use next::Obstacle;
 pub const STREAMING_RATE_DEFAULT: u32 = 20_000;
 /// Default time for which an owner may be down before it is replaced.
 pub const REPLACE_AFTER_DEFAULT: Duration = Duration::from_secs(3 * 3_600);
-/// How long the desired layout must be stable before a transition starts, so that nodes started together join
-/// together.
+/// How long the desired layout (the layout that the ring should have, given the members and the operators'
+/// requests) must stay unchanged before a transition starts. The delay lets nodes that were started at about
+/// the same time join in a single transition.
 const STABLE_PERIOD: Duration = Duration::from_secs(5);
 /// The live owners propose a plan in the order of their IDs, each this much later than the one before.
 const PROPOSAL_STAGGER: Duration = Duration::from_secs(2);
-/// How many owners keep proposing a plan while no majority of the owners seems to be up. If all live owners
-/// kept proposing, the number of messages would be quadratic in the number of owners.
+/// The maximum number of owners that keep proposing a plan while at least half of the owners seem to be down.
+/// If all live owners kept proposing, the number of messages would be quadratic in the number of owners.
 const MINORITY_PROPOSERS_MAX: usize = 3;
 /// A node normally sets its fence only once no peer uses an earlier plan. After this long it sets the fence
-/// anyway, because a peer that still uses an earlier plan must be frozen or cut off by a partition.
+/// anyway, because a peer that has still not learned of the new plan is presumably frozen or cut off by a
+/// partition.
 const FENCE_FORCED_AFTER: Duration = Duration::from_secs(30);
 /// A joining node that has been down for this long is left out of the desired layout.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
@@ -65,15 +68,15 @@ pub struct TransitionProgress {
     /// The node's HLC value when it set its fence, that is, when it began to reject requests from epochs
     /// before [`Plan::routed_since`]. `None` if it has not done so yet.
     pub fence: Option<Hlc>,
-    /// The units of work that the node has completed. One unit is the anti-entropy of one slot with one of
-    /// the slot's old owners.
+    /// The units of work that the node has completed. One unit is to run anti-entropy for one slot with one
+    /// of the slot's old owners.
     pub units_done: u32,
     /// The units of work that the node must complete in total. For a departing node, each hint that it has
     /// yet to hand off counts as one more unit.
     pub units_total: u32,
     /// Seconds since the node learned of the plan.
     pub seconds: u32,
-    /// Bytes of anti-entropy traffic that the node has received since then.
+    /// Bytes of anti-entropy traffic that the node has received since it learned of the plan.
     pub bytes: u64,
 }
 
@@ -106,9 +109,10 @@ impl TransitionProgress {
 pub struct MemberView {
     /// Whether the member is up.
     pub is_up: bool,
-    /// How long it has been down, counting only time in which this node could reach a majority.
+    /// How long the member has been down, counting only the time in which this node could reach a majority of
+    /// the cluster.
     pub downtime: Duration,
-    /// Its last reported progress.
+    /// The progress that the member reported last.
     pub progress: TransitionProgress,
 }
 
@@ -123,7 +127,8 @@ pub struct TransitionContext<'a> {
     pub node: NodeId,
     /// The current topology.
     pub topology: &'a Topology,
-    /// The joint ring of the topology's plan: current and future owners.
+    /// The ring that lists both the current and the future owners of each slot, according to the topology's
+    /// plan.
     pub joint_ring: &'a Ring,
     /// For each slot and peer, the start time of the last anti-entropy session that this node has completed
     /// with the peer.
@@ -141,9 +146,9 @@ pub struct TransitionContext<'a> {
 /// An action for the caller to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TransitionEffect {
-    /// Make the coordinators of all of this node's workers reject requests from epochs before `epoch`, then
-    /// call [`Transition::on_fenced`]. Unless `is_forced` is set, first wait until no peer can still send
-    /// such requests.
+    /// Make every worker of this node reject requests that were routed by the ring of an epoch before
+    /// `epoch`, then call [`Transition::on_fenced`]. Unless `is_forced` is set, first wait until no peer can
+    /// still send such requests.
     Fence {
         /// The lowest epoch that remains accepted.
         epoch: u64,
@@ -202,14 +207,15 @@ impl Transition {
         self.progress
     }
 
-    /// The reason that the ring is not in its desired state, if there is one.
+    /// The reason why a ring transition is waiting or cannot start, if there is one.
     #[must_use]
     pub fn obstacle(&self) -> Option<&Obstacle> {
         self.obstacle.as_ref()
     }
 
     /// Reports that this node now rejects requests from epochs before `epoch`, and has stored all the writes
-    /// that it accepted earlier. `clock` is a value of the HLC that was read after both became true.
+    /// that it accepted earlier. The caller must read `clock` from the HLC only once both of these conditions
+    /// hold.
     pub fn on_fenced(&mut self, epoch: u64, clock: Hlc) {
         if self.fence.is_none_or(|(previous, _)| previous < epoch) {
             self.fence = Some((epoch, clock));
@@ -225,23 +231,24 @@ impl Transition {
             self.bytes_received = context.bytes_received;
             self.ready_plan = None;
         }
-        self.track_down_members(context);
+        self.update_down_since(context);
         let is_fenced = self.fence.is_some_and(|(epoch, _)| epoch >= plan.routed_since);
+        // No fence is needed while the cluster's first ring still routes requests: no earlier ring exists.
         if !is_fenced && plan.routed_since > 1 {
             let is_forced = now.since(self.learned_at) >= FENCE_FORCED_AFTER;
             effects.push(TransitionEffect::Fence { epoch: plan.routed_since, is_forced });
         }
         let fence = self.fence.filter(|_| is_fenced).map(|(_, clock)| clock);
-        let (streamed, unfinished_slots) = streaming::streaming_progress(context, self.learned_at_hlc, fence);
+        let (work, unfinished_slots) = streaming::streaming_progress(context, self.learned_at_hlc, fence);
         self.progress = TransitionProgress {
             epoch: plan.epoch,
             fence,
             seconds: u32::try_from(now.since(self.learned_at).as_secs()).unwrap_or(u32::MAX),
             bytes: context.bytes_received.saturating_sub(self.bytes_received),
-            ..streamed
+            ..work
         };
         if next::is_leaving(plan, context.node) {
-            // A departing node must first hand off its hints.
+            // A departing node must hand off its hints before the transition can advance.
             self.progress.units_total += u32::try_from(context.hints).unwrap_or(u32::MAX);
         }
         if !unfinished_slots.is_empty() {
@@ -251,7 +258,8 @@ impl Transition {
         effects
     }
 
-    /// Proposes the next plan once this node's proposal delay has elapsed.
+    /// Proposes the next plan, if there is one and it is this node's turn to propose (see
+    /// [`PROPOSAL_STAGGER`]).
     fn propose(&mut self, context: &TransitionContext<'_>) -> Option<TransitionEffect> {
         let desired = self.desired_layout(context);
         let next = next::next_plan(context, self.progress, &desired);
@@ -300,7 +308,8 @@ impl Transition {
         desired
     }
 
-    fn track_down_members(&mut self, context: &TransitionContext<'_>) {
+    /// Updates `down_since` with the members that are currently down.
+    fn update_down_since(&mut self, context: &TransitionContext<'_>) {
         for (&id, member) in context.others {
             if member.is_up {
                 self.down_since.remove(&id);

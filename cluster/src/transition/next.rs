@@ -8,16 +8,17 @@ use crate::node::NodeId;
 use crate::topology::{Directive, Layout, OwnerShare, Plan, RingTransition, TransitionPhase};
 
 /// Owners that are down are not replaced during a *mass outage*. The cluster has a mass outage if at least
-/// this many owners are down at once, and they also exceed the fraction given by [`MASS_OUTAGE_DIVISOR`].
+/// this many owners are down at once, and if that is also more than a certain fraction of all owners (see
+/// [`MASS_OUTAGE_DIVISOR`]).
 const MASS_OUTAGE_OWNERS_MIN: usize = 3;
-/// In a mass outage, the owners that are down are more than `1 / MASS_OUTAGE_DIVISOR` of all owners.
+/// The second condition for a mass outage: more than `1 / MASS_OUTAGE_DIVISOR` of all owners are down.
 const MASS_OUTAGE_DIVISOR: usize = 20;
 
 /// The reason that a ring transition is waiting or cannot start.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Obstacle {
-    /// Fewer owners would remain than the replication factor.
+    /// The number of owners would fall below the replication factor.
     #[error(
         "only {owners} nodes would remain for {replication_factor} replicas of each key: add a node first, or lower the \
          replication factor"
@@ -29,15 +30,18 @@ pub enum Obstacle {
         replication_factor: u8,
     },
     /// The old and the new owners of some slot would together exceed the maximum length of a preference list.
-    #[error("too many changes at once: change one node at a time, or the replication factor by one")]
+    #[error(
+        "too many changes at once: change one node at a time, and change the replication factor in steps \
+         of one"
+    )]
     TooManyChanges,
     /// These joining nodes are down.
     #[error("cannot add {}: unreachable", format_nodes(.0))]
     JoiningNodesDown(Vec<NodeId>),
     /// These owners must hand off data but are down.
-    #[error("{} must hand off data but is unreachable: start it, or remove it as dead", format_nodes(.0))]
+    #[error("{} must hand off data but is unreachable: start it, or declare it dead", format_nodes(.0))]
     SourceDown(Vec<NodeId>),
-    /// These nodes have not yet reported that they are done.
+    /// These nodes have not yet reported that they have finished the current phase.
     #[error("waiting for {}", format_nodes(.0))]
     Waiting(Vec<NodeId>),
 }
@@ -60,8 +64,8 @@ pub(super) fn next_plan(
     let Some(transition) = &plan.transition else { return start_transition(context, desired) };
     if must_roll_back(context, transition, desired) {
         // Roll back. This needs no fence: a coordinator that has not learned of the rollback still uses a
-        // joint quorum, which includes a quorum of the old owners and so overlaps the quorums of all other
-        // coordinators.
+        // joint quorum, which includes a quorum of the old owners. Its quorums therefore overlap those of all
+        // other coordinators.
         return Ok(Some(Plan { epoch: plan.epoch + 1, transition: None, ..plan.clone() }));
     }
     let is_done = |id: &NodeId| {
@@ -137,6 +141,7 @@ fn start_transition(context: &TransitionContext<'_>, desired: &Layout) -> Result
     inherit_tokens(&plan.layout, &mut layout);
     let ring = plan.layout.ring();
     if !ring.can_transition_to(&layout.ring()) {
+        // Some slot would have too many old and new owners at once, so make only one of the changes now.
         layout = change_one_node(&plan.layout, &layout).ok_or(Obstacle::TooManyChanges)?;
         if !ring.can_transition_to(&layout.ring()) {
             return Err(Obstacle::TooManyChanges);
@@ -163,9 +168,10 @@ fn inherit_tokens(from: &Layout, to: &mut Layout) {
         .collect();
     let departing = from.owners.iter().filter(|(id, _)| !to.owners.contains_key(id));
     let mut departing_tokens: Vec<NodeId> = departing.map(|(_, share)| share.token_source).rev().collect();
-    // A joining node with no departing node to inherit from uses the tokens derived from its own ID. If it
-    // was an owner before, another node may have inherited those. It then takes the tokens derived from the
-    // ID of some owner that does not use its own tokens.
+    // A joining node with no departing node to inherit from uses the tokens derived from its own ID. But if
+    // the joining node was an owner before, another node may have inherited those tokens. In that case the
+    // joining node takes an unused set of tokens: those derived from the ID of an owner that has itself
+    // inherited other tokens.
     let mut unused: Vec<NodeId> = from.owners.keys().copied().filter(|id| !in_use.contains(id)).collect();
     for (id, share) in to.owners.iter_mut().filter(|(id, _)| !from.owners.contains_key(id)) {
         let own_or_unused_tokens = || if in_use.contains(id) { unused.pop().unwrap_or(*id) } else { *id };
@@ -175,12 +181,14 @@ fn inherit_tokens(from: &Layout, to: &mut Layout) {
 
 /// The owners that have been down for long enough to be replaced.
 ///
-/// The result is empty during a mass outage, that is, when many owners or most nodes of a rack are down at
-/// once, since those nodes are likely to return. It is also empty if too few owners would remain.
+/// The result is empty during a mass outage, that is, when many owners in the cluster, or most owners in one
+/// rack, are down at once. Nodes that fail together are likely to return. It is also empty if too few owners
+/// would remain.
 pub(super) fn owners_to_replace(context: &TransitionContext<'_>, desired: &Layout) -> BTreeSet<NodeId> {
     let owners = &context.topology.plan.layout.owners;
     let downtime =
         |id: &NodeId| context.others.get(id).filter(|member| !member.is_up).map(|member| member.downtime);
+    // Counts the owners that are down, and all owners, in `rack` or (for `None`) in the whole cluster.
     let down = |rack: Option<&str>| {
         let in_rack = owners.iter().filter(|(_, share)| rack.is_none() || share.rack.as_deref() == rack);
         in_rack.fold((0, 0), |(down, total), (id, _)| (down + usize::from(downtime(id).is_some()), total + 1))
@@ -227,9 +235,10 @@ fn must_roll_back(context: &TransitionContext<'_>, transition: &RingTransition, 
     let is_dead = |id: &NodeId| {
         !desired.owners.contains_key(id) && context.others.get(id).is_some_and(|member| !member.is_up)
     };
-    let factors = [layout, next, desired].map(|layout| layout.replication_factor);
+    let [old_factor, new_factor, desired_factor] =
+        [layout, next, desired].map(|layout| layout.replication_factor);
     // If a node of the target layout has died, roll back, so that a new transition can proceed without it.
     next.owners.keys().any(is_dead)
         || layout.owners.keys().chain(next.owners.keys()).any(is_reverted)
-        || (factors[0] != factors[1] && factors[2] != factors[1])
+        || (old_factor != new_factor && desired_factor != new_factor)
 }

@@ -1,10 +1,10 @@
 //! The streaming that a node must complete before a ring transition can advance.
 //!
-//! When a slot moves, each of its new owners must run anti-entropy with so many of its old owners that every
-//! majority of the old owners includes at least one of them. The new owner must also run anti-entropy with
-//! each departing owner, which may be the only holder of a write that it has acknowledged. If the transition
-//! reduces the number of replicas that form a majority, the owners that keep the slot must run the same
-//! sessions.
+//! When a slot moves, each new owner of the slot must run anti-entropy with several old owners, which are
+//! called its *sources*. There must be enough sources that every majority of the old owners includes at least
+//! one source. Every old owner that gives up the slot must be among the sources, because that owner may be
+//! the only holder of a write that it has acknowledged. If the transition reduces the number of replicas that
+//! form a majority, the owners that keep the slot must also run anti-entropy with such a set of sources.
 
 use std::collections::BTreeSet;
 
@@ -19,8 +19,9 @@ use crate::topology::{Directive, Directives, RingTransition, TransitionPhase};
 /// Computes this node's streaming progress, and the slots that still need anti-entropy.
 ///
 /// In the streaming phase, an anti-entropy session counts if it started after this node learned of the
-/// transition (`learned_at`). In the bridge phase, it must have started after the peer in that session set
-/// its fence. `fence` is the time at which this node set its own.
+/// transition (`learned_at`). In the bridge phase, a session with a peer counts only if it started after that
+/// peer set its fence, that is, began to reject requests routed by an earlier ring. `fence` is the time at
+/// which this node set its own fence.
 pub(super) fn streaming_progress(
     context: &TransitionContext<'_>,
     learned_at: Hlc,
@@ -68,7 +69,8 @@ pub(super) fn nodes_that_hand_off(joint_ring: &Ring) -> BTreeSet<NodeId> {
     nodes_where(joint_ring, |replica_index, OwnerMasks { old, new }| old & !new & bit(replica_index) != 0)
 }
 
-/// The nodes for which `predicate` holds in some slot, given their replica index and the slot's owner masks.
+/// The nodes for which `predicate` holds in some slot. `predicate` receives the node's index in the slot's
+/// preference list, and the bitmasks of the slot's old and new owners.
 fn nodes_where(joint_ring: &Ring, predicate: impl Fn(usize, OwnerMasks) -> bool) -> BTreeSet<NodeId> {
     let mut nodes = BTreeSet::new();
     for slot in 0..SLOTS {
@@ -88,8 +90,8 @@ fn fence_of(context: &TransitionContext<'_>, node: NodeId, own_fence: Option<Hlc
     reported.fence.filter(|_| reported.epoch == context.topology.plan.epoch)
 }
 
-/// Whether the node at `replica_index` must run anti-entropy for a slot whose old and new owners are given by
-/// `masks`.
+/// Whether the node at `replica_index` in a slot's preference list must run anti-entropy for that slot.
+/// `masks` gives the slot's old and new owners.
 fn must_stream(replica_index: usize, masks: OwnerMasks) -> bool {
     let OwnerMasks { old, new } = masks;
     let majority = |owners: u8| Consistency::Quorum.needed(owners.count_ones() as usize);

@@ -1,4 +1,4 @@
-//! Tests of which node proposes which plan, and when.
+//! Tests of the ring transition state machine: which node proposes which plan, and when it does so.
 
 use gyre_storage::{SLOTS, SlotRun, Version};
 
@@ -26,10 +26,14 @@ fn member(id: u64) -> Member {
 /// A cluster with instant gossip and one state machine per member. Every proposal is decided immediately.
 struct Cluster {
     topology: Topology,
+    /// The state machine of each member.
     cores: BTreeMap<NodeId, Transition>,
+    /// For each member, the start times of the anti-entropy sessions that it has completed.
     verified: BTreeMap<NodeId, VerifiedTimes>,
     down: Vec<NodeId>,
+    /// The value of `seconds` when the nodes in `down` went down.
     down_since: u64,
+    /// The current simulated time.
     seconds: u64,
 }
 
@@ -74,7 +78,8 @@ impl Cluster {
         Hlc::from_millis(self.seconds * 1_000)
     }
 
-    /// Advances time by one second. Requested anti-entropy sessions complete only if `repair_completes`.
+    /// Advances time by one second, and returns the plan that was decided in that second, if any. The
+    /// anti-entropy sessions that the nodes request complete only if `repair_completes` is `true`.
     fn advance(&mut self, repair_completes: bool) -> Option<Plan> {
         self.seconds += 1;
         let (now, clock, joint_ring) = (self.now(), self.clock(), self.topology.plan.rings().joint);
@@ -122,7 +127,8 @@ impl Cluster {
         proposed
     }
 
-    /// Advances time until a plan is decided.
+    /// Advances time until a plan is decided. A whole transition takes three plans: one for each of its two
+    /// phases, and one that completes it.
     fn decide(&mut self) -> Plan {
         (0..120).find_map(|_| self.advance(true)).expect("a plan is decided")
     }
@@ -150,7 +156,7 @@ fn nodes_that_join_together_become_owners_in_a_single_transition() {
 }
 
 #[test]
-fn each_phase_waits_for_its_own_anti_entropy_sessions() {
+fn each_phase_waits_for_anti_entropy_sessions_that_started_in_that_phase() {
     let mut cluster = Cluster::new(3);
     cluster.join(4);
     cluster.decide();
@@ -193,10 +199,10 @@ fn a_node_that_is_down_cannot_be_removed_unless_it_is_declared_dead() {
 
 #[test]
 fn a_transition_can_be_canceled_in_either_phase() {
-    for steps in 1..=2 {
+    for phases_started in 1..=2 {
         let mut cluster = Cluster::new(3);
         cluster.join(4);
-        (0..steps).for_each(|_| drop(cluster.decide()));
+        (0..phases_started).for_each(|_| drop(cluster.decide()));
         let version = Version { hlc: cluster.clock(), node: 1 };
         cluster.topology.cancel_pending_changes(version);
         let plan = cluster.decide();
@@ -227,7 +233,7 @@ fn a_joining_node_that_stays_down_is_left_out_after_a_timeout() {
 }
 
 #[test]
-fn the_next_owner_proposes_if_the_first_is_down() {
+fn another_owner_proposes_the_plan_if_the_owner_with_the_lowest_id_is_down() {
     let mut cluster = Cluster::new(4);
     cluster.join(5);
     cluster.set_down(&[1]);
@@ -235,7 +241,7 @@ fn the_next_owner_proposes_if_the_first_is_down() {
 }
 
 #[test]
-fn an_owner_that_stays_down_is_replaced_and_rejoins_on_return() {
+fn an_owner_that_stays_down_is_replaced_and_rejoins_when_it_returns() {
     let mut cluster = Cluster::new(4);
     cluster.set_down(&[2]);
     assert_eq!((0..3_500).find_map(|_| cluster.advance(true)), None, "the replacement delay has not elapsed");
@@ -248,10 +254,10 @@ fn an_owner_that_stays_down_is_replaced_and_rejoins_on_return() {
 
 #[test]
 fn no_owner_is_replaced_during_a_mass_outage_or_if_too_few_would_remain() {
-    for (owners, lost) in [(12, &[2, 3, 4][..]), (3, &[2])] {
+    for (owners, down) in [(12, &[2, 3, 4][..]), (3, &[2])] {
         let mut cluster = Cluster::new(owners);
-        cluster.set_down(lost);
-        assert_eq!((0..4_000).find_map(|_| cluster.advance(true)), None, "{owners}");
+        cluster.set_down(down);
+        assert_eq!((0..4_000).find_map(|_| cluster.advance(true)), None, "a cluster of {owners} owners");
     }
 }
 
@@ -265,7 +271,8 @@ fn a_joining_node_inherits_the_tokens_of_a_departing_node() {
         (cluster.owners(), cluster.topology.plan.layout.owners[&NodeId(5)].token_source),
         (vec![1, 3, 4, 5], NodeId(2))
     );
-    // When node 2 returns, node 5 has its tokens, so node 2 gets the unused tokens derived from node 5's ID.
+    // Node 5 has inherited the tokens of node 2. When node 2 returns, it therefore gets the unused tokens
+    // that are derived from node 5's ID.
     cluster.set_directive(2, Directive::Own { rack: None, vnodes: 8 });
     (0..3).for_each(|_| drop(cluster.decide()));
     assert_eq!(cluster.topology.plan.layout.owners[&NodeId(2)].token_source, NodeId(5));

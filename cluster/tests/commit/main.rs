@@ -8,14 +8,15 @@ use model::{Bug, CommitModel};
 use stateright::{Checker, HasDiscoveries, Model};
 
 /// A model with three nodes, all of which are replicas of the transaction's only key. A *recovery* is a
-/// node's attempt to finish the transaction in place of the coordinator. At most `recoveries_max` recoveries
-/// start.
+/// node's attempt to finish the transaction in place of the coordinator. The model allows at most
+/// `recoveries_max` recoveries.
 fn three_nodes(recoveries_max: u8) -> CommitModel {
     CommitModel { nodes: 3, keys: vec![0b111], acceptors: vec![0, 1, 2], recoveries_max, bug: None }
 }
 
-/// A model with four nodes, and two keys that have different replicas. The coordinator is not an acceptor, so
-/// its proposal (Paxos ballot zero) needs the votes of two other nodes.
+/// A model with four nodes, and two keys that have different replicas. The coordinator (node 0) is not one of
+/// the Paxos acceptors that vote on the outcome, so its proposal (Paxos ballot zero) needs the votes of two
+/// other nodes.
 fn four_nodes(recoveries_max: u8) -> CommitModel {
     CommitModel { nodes: 4, keys: vec![0b0111, 0b1110], acceptors: vec![1, 2, 3], recoveries_max, bug: None }
 }
@@ -27,22 +28,24 @@ fn verify(model: CommitModel) {
 }
 
 #[test]
-fn three_nodes_commit_atomically() {
+fn a_transaction_on_three_nodes_commits_atomically() {
     verify(three_nodes(1));
 }
 
 #[test]
 #[ignore = "takes minutes: part of `make nightly`"]
-fn keys_with_different_replicas_commit_atomically() {
+fn a_transaction_on_keys_with_different_replicas_commits_atomically() {
     verify(four_nodes(1));
 }
 
 #[test]
 #[ignore = "takes minutes: part of `make nightly`"]
-fn competing_recoveries_agree() {
+fn competing_recoveries_reach_the_same_decision() {
     verify(three_nodes(2));
 }
 
+/// Shows that the model can detect faults: each [`Bug`] is a deliberate deviation from the protocol, and must
+/// violate one of the model's two safety properties.
 #[test]
 fn every_planted_bug_is_found() {
     let bugs = [

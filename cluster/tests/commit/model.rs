@@ -2,10 +2,10 @@
 //! acceptors and proposers are the types that the server uses. A *recovery* is a node's attempt to finish the
 //! transaction in place of the coordinator, by running a higher ballot.
 //!
-//! The network is a set of requests. Each is delivered at most once, at any later time or never, which covers
-//! loss, reordering, pauses and partitions. A reply reaches its proposer at once or never. Delayed replies
-//! need not be modeled: the proposer acts on a reply in a separate action, which can itself be delayed. Any
-//! node may crash at any time and any number of times.
+//! The network is a set of requests. Each request is delivered either once, at any later time, or never. That
+//! covers message loss, reordering, pauses and partitions. A reply either reaches the sender of the request
+//! immediately, or is lost. Delayed replies need not be modeled, because the sender acts on a reply in a
+//! separate action, which can itself be delayed. Any node may crash at any time and any number of times.
 
 use std::collections::BTreeSet;
 
@@ -23,28 +23,31 @@ pub(crate) enum Bug {
     IntentInMemory,
     /// As in Gyre 1.0, a participant drops its intent after a timeout.
     IntentTimesOut,
-    /// The coordinator's node creates its [`Entry`] only when it proposes *commit*, and so does not notice
-    /// that a recovery has already aborted the transaction.
+    /// The coordinator creates its own [`Entry`] only when it proposes *commit*, instead of when it sends the
+    /// prepare requests. It therefore does not notice that a recovery has already aborted the transaction.
     CoordinatorRegistersLate,
     /// A node without a transaction record acknowledges a decision without persisting it.
     DecisionNotPersisted,
-    /// The coordinator ignores a decision that a recovery has announced to its node. It also requests votes
-    /// from acceptors that prepared only after it had proposed.
+    /// The coordinator ignores a decision that a recovery has announced to the coordinator's node. In
+    /// addition, the coordinator requests votes even from acceptors that had not yet prepared when it
+    /// proposed *commit*.
     DecisionMissed,
-    /// Transaction records are deleted as soon as a majority of the nodes knows the decision, instead of all
-    /// nodes.
+    /// Transaction records are deleted as soon as a majority of the nodes knows the decision, instead of only
+    /// when all nodes know it.
     RecordsDeletedEarly,
 }
 
-/// The parameters of the modeled transaction. Sets of nodes are bitmasks.
+/// The parameters of the modeled transaction. A node is identified by its index, and a `u8` that stands for a
+/// set of nodes is a bitmask.
 #[derive(Clone, Debug)]
 pub(crate) struct CommitModel {
+    /// The number of nodes.
     pub(crate) nodes: usize,
-    /// The replicas of each key.
+    /// For each key, the set of its replicas.
     pub(crate) keys: Vec<u8>,
     pub(crate) acceptors: Vec<usize>,
-    /// How many recoveries may start. In addition, the check of the property "recoverable" simulates a
-    /// recovery from every state.
+    /// The maximum number of recoveries that may start. The recoveries that `is_recoverable` simulates in
+    /// every state do not count toward this limit.
     pub(crate) recoveries_max: u8,
     pub(crate) bug: Option<Bug>,
 }
@@ -60,11 +63,12 @@ struct Entry {
 struct Node {
     memory: Option<Entry>,
     disk: Option<Entry>,
+    /// Whether the node has applied the transaction's writes.
     has_applied: bool,
     recovery: Option<Recovery>,
 }
 
-/// The progress of a recovery. It first runs Paxos, and then announces the decision to all nodes.
+/// The progress of a recovery. A recovery first runs Paxos, and then announces the decision to all nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Recovery {
     Proposing(Proposer),
@@ -72,6 +76,11 @@ enum Recovery {
 }
 
 /// The progress of the coordinator.
+///
+/// In `Proposing`, `requested` is the set of nodes whose votes the coordinator has requested, and `learned`
+/// is a decision that the coordinator has found in its own node's transaction record. In `Applying`,
+/// `is_announced` says whether it has sent out the decision to commit, and `applied` is the set of nodes that
+/// have acknowledged that decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Phase {
     Preparing,
@@ -103,6 +112,7 @@ pub(crate) struct State {
     /// The outcome as known to the coordinator. After an abort, a real coordinator runs the transaction's
     /// commands again, so no write of the aborted attempt may ever become visible.
     outcome: Option<Decision>,
+    /// The number of recoveries that have started.
     recoveries: u8,
 }
 
@@ -113,18 +123,18 @@ pub(crate) enum Action {
         message: NetworkMessage,
         is_reply_lost: bool,
     },
-    /// The coordinator gives up before it has proposed.
+    /// The coordinator aborts the transaction. This is possible only before it has proposed *commit*.
     Abort,
     /// The coordinator proposes *commit*.
     Propose,
-    /// The coordinator takes its next step after it has proposed.
+    /// The coordinator, which has already proposed *commit*, takes its next step.
     Coordinate,
-    /// This node starts a recovery.
+    /// The given node starts a recovery.
     Recover(usize),
-    /// The recovery on this node takes its next step.
+    /// The recovery on the given node takes its next step.
     Advance(usize),
     Crash(usize),
-    /// This node drops its intent. Happens only with [`Bug::IntentTimesOut`].
+    /// The given node drops its intent. This happens only with [`Bug::IntentTimesOut`].
     TimeOut(usize),
 }
 
@@ -207,7 +217,8 @@ impl CommitModel {
         }
     }
 
-    /// The coordinator persists its intent and its vote.
+    /// The coordinator proposes *commit*, and persists its own intent and vote. If its own node refuses the
+    /// proposal, the coordinator aborts instead.
     fn propose(&self, state: &mut State) {
         let node = &mut state.nodes[COORDINATOR];
         if self.has_bug(Bug::CoordinatorRegistersLate) {
@@ -233,7 +244,7 @@ impl CommitModel {
         (state.phase, state.outcome) = (Phase::Ended, Some(Decision::Abort));
     }
 
-    /// The coordinator's next step after it has proposed.
+    /// Takes the coordinator's next step after it has proposed *commit*.
     fn coordinate(&self, state: &mut State) {
         match state.phase {
             Phase::Proposing { mut proposer, requested, learned } => match (learned, proposer.advance()) {
@@ -332,9 +343,9 @@ impl CommitModel {
         state.outcome == Some(Decision::Commit) || state.nodes.iter().any(|node| node.has_applied)
     }
 
-    /// The property "atomic": once any write of the transaction is visible, the coordinator has not reported
-    /// an abort, and a majority of each key's replicas has either applied the transaction or blocks the key
-    /// with an intent.
+    /// The property "atomic": if any write of the transaction is visible, two conditions hold. The
+    /// coordinator has not reported an abort, and each key has a majority of replicas in which every replica
+    /// either has applied the transaction or blocks the key with an intent.
     fn is_atomic(&self, state: &State) -> bool {
         let has_rows_or_intent = |node: &usize| {
             let Node { has_applied, memory, disk, .. } = state.nodes[*node];
@@ -347,12 +358,12 @@ impl CommitModel {
             || state.outcome != Some(Decision::Abort) && self.keys.iter().all(has_majority)
     }
 
-    /// The property "recoverable": while some node holds an intent, a recovery that reaches any majority of
-    /// the acceptors arrives at a decision, and that decision preserves atomicity.
+    /// The property "recoverable": while some node holds an intent, a recovery arrives at a decision no
+    /// matter which majority of the acceptors responds, and that decision preserves atomicity.
     fn is_recoverable(&self, state: &State) -> bool {
         let count = self.acceptors.len();
         let majorities = (0..1_u8 << count).filter(|set| set.count_ones() as usize == count / 2 + 1);
-        let is_in_doubt = |node: &usize| state.nodes[*node].memory.is_some_and(|entry| entry.is_prepared);
+        let holds_intent = |node: &usize| state.nodes[*node].memory.is_some_and(|entry| entry.is_prepared);
         let recovers = |majority: u8| {
             let (mut state, ballot) = (state.clone(), Ballot { round: u32::MAX, node: 0 });
             let (mut proposer, mut request) = (Proposer::new(ballot, count), PaxosRequest::Promise(ballot));
@@ -370,7 +381,7 @@ impl CommitModel {
             state.nodes.iter_mut().for_each(|node| _ = self.handle(node, PaxosRequest::Decide(decision)));
             self.is_atomic(&state)
         };
-        !self.nodes_in(u8::MAX).any(|node| is_in_doubt(&node)) || majorities.into_iter().all(recovers)
+        !self.nodes_in(u8::MAX).any(|node| holds_intent(&node)) || majorities.into_iter().all(recovers)
     }
 }
 
@@ -468,6 +479,8 @@ impl Model for CommitModel {
         vec![
             Property::always("atomic", CommitModel::is_atomic),
             Property::always("recoverable", CommitModel::is_recoverable),
+            // In some state, all nodes have applied the transaction and deleted their entries. This shows
+            // that the model does not satisfy the other properties merely by never committing.
             Property::sometimes("committed and forgotten", |_, state: &State| {
                 state.nodes.iter().all(|node| node.has_applied && node.disk.is_none())
             }),

@@ -1,6 +1,6 @@
-//! Tests of failure detection and dissemination in simulated gossip clusters of 10 and 50 nodes. A failing
-//! test prints its random seed, and `GYRE_SEED=n` runs only that seed. For measurements of larger clusters,
-//! run `cargo run --release -p gyre-cluster --example gossip_figures`.
+//! Tests of how gossip detects failures and spreads state, in simulated clusters of 10 and 50 nodes. A
+//! failing test prints its random seed, and `GYRE_SEED=n` runs only that seed. For measurements of larger
+//! clusters, run `cargo run --release -p gyre-cluster --example gossip_figures`.
 
 #![expect(clippy::indexing_slicing, reason = "test code, where a panic is a test failure")]
 
@@ -10,6 +10,7 @@ use gyre_cluster::gossip::{GossipSettings, Liveness, TopologyFingerprint};
 use gyre_cluster::time::MonoMicros;
 use world::{Verdict, World};
 
+/// The number of random seeds with which each test runs.
 const SEEDS: u64 = 5;
 
 /// Runs `check` on clusters of 10 and 50 nodes, with several random seeds. Each cluster first runs for
@@ -30,11 +31,12 @@ fn for_each_cluster(warmup_ms: u64, check: impl Fn(&mut World) + std::panic::Ref
     }
 }
 
+/// Whether the node `observer` considers the node `peer` to be up.
 fn is_up(world: &World, observer: usize, peer: usize) -> bool {
     world.gossip(observer).liveness(world.id(peer)) == Liveness::Up
 }
 
-/// All pairs of different nodes.
+/// All ordered pairs of distinct nodes.
 fn pairs(world: &World) -> impl Iterator<Item = (usize, usize)> + use<> {
     let count = world.count();
     (0..count).flat_map(move |a| (0..count).map(move |b| (a, b))).filter(|(a, b)| a != b)
@@ -57,24 +59,24 @@ fn nodes_that_start_together_mark_each_other_up_within_seconds() {
 }
 
 #[test]
-fn every_node_detects_a_crash_within_the_expected_window() {
+fn every_node_detects_a_crash_after_17_to_27_seconds() {
     for_each_cluster(120_000, |world| {
         world.run_for_random_offset();
         let (dead, at_us) = (world.random_node(), world.now_us());
         world.crash(dead);
         world.run_for(30_000);
         let verdicts = down_verdicts(world);
-        assert_eq!(verdicts.len(), world.count() - 1, "one verdict per surviving node");
+        assert_eq!(verdicts.len(), world.count() - 1, "each surviving node marks one peer down");
         for verdict in verdicts {
             assert_eq!(verdict.peer, dead);
             let after_ms = (verdict.at_us - at_us) / 1_000;
-            assert!((17_000..27_000).contains(&after_ms), "after {after_ms} ms");
+            assert!((17_000..27_000).contains(&after_ms), "detected after {after_ms} ms");
         }
     });
 }
 
 #[test]
-fn a_crashed_node_is_up_again_within_seconds_of_its_restart() {
+fn a_crashed_node_is_marked_up_again_within_seconds_of_its_restart() {
     for_each_cluster(60_000, |world| {
         let dead = world.random_node();
         world.crash(dead);
@@ -108,12 +110,12 @@ fn a_restarted_node_never_marks_a_dead_node_up() {
 }
 
 #[test]
-fn a_node_paused_for_a_minute_recovers_and_suspects_no_peer() {
+fn a_node_that_was_paused_for_a_minute_is_marked_up_again_and_marks_no_peer_down() {
     for_each_cluster(60_000, |world| {
         let paused = world.random_node();
         world.pause(paused, 60_000);
         world.run_for(59_000);
-        assert_eq!(down_verdicts(world).len(), world.count() - 1, "all other nodes have marked it down");
+        assert_eq!(down_verdicts(world).len(), world.count() - 1, "all peers have marked the node down");
         world.run_for(9_000);
         assert!(pairs(world).all(|(a, b)| is_up(world, a, b)));
         assert!(down_verdicts(world).iter().all(|verdict| verdict.observer != paused));
@@ -121,7 +123,7 @@ fn a_node_paused_for_a_minute_recovers_and_suspects_no_peer() {
 }
 
 #[test]
-fn the_sides_of_a_partition_mark_each_other_down_until_it_heals() {
+fn nodes_on_opposite_sides_of_a_partition_consider_each_other_down_until_it_heals() {
     for_each_cluster(60_000, |world| {
         let half = world.count() / 2;
         world.partition(|node| node < half);
@@ -134,7 +136,7 @@ fn the_sides_of_a_partition_mark_each_other_down_until_it_heals() {
 }
 
 #[test]
-fn twenty_percent_message_loss_causes_no_false_suspicion() {
+fn no_node_is_marked_down_when_twenty_percent_of_messages_are_lost() {
     for_each_cluster(20_000, |world| {
         world.loss_per_mille = 200;
         world.run_for(300_000);
@@ -143,7 +145,7 @@ fn twenty_percent_message_loss_causes_no_false_suspicion() {
 }
 
 #[test]
-fn a_change_reaches_all_nodes_in_a_few_rounds() {
+fn a_change_in_the_state_of_one_node_reaches_all_nodes_within_six_seconds() {
     for_each_cluster(20_000, |world| {
         for _ in 0..5 {
             world.run_for_random_offset();
@@ -151,7 +153,7 @@ fn a_change_reaches_all_nodes_in_a_few_rounds() {
             let change = world.change_state(node);
             world.run_for(10_000);
             let delays_us =
-                world.propagation_delays_us(change).expect("the change reaches all nodes in ten rounds");
+                world.propagation_delays_us(change).expect("the change reaches all nodes in ten seconds");
             assert!(delays_us[delays_us.len() - 1] < 6_000_000, "{delays_us:?}");
         }
     });

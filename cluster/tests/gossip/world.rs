@@ -1,5 +1,6 @@
-//! A deterministic simulation of a gossiping cluster: virtual time; a network with delay, loss and
-//! partitions; and nodes that crash, pause and restart. The same seed gives the same run.
+//! A deterministic simulation of a gossiping cluster. Time is simulated, the network can delay and lose
+//! messages and be partitioned, and nodes can crash, pause and restart. The same random seed gives the same
+//! run.
 
 use std::cmp::Ordering;
 use std::collections::{BinaryHeap, HashMap};
@@ -14,11 +15,12 @@ use gyre_cluster::time::MonoMicros;
 use gyre_cluster::topology::{Endpoint, Member, Topology};
 use gyre_cluster::transition::TransitionProgress;
 
-/// Message delay: uniform between 0.5 and 10 ms.
+/// The bounds of a message's delay, in microseconds. Delays are uniformly distributed between 0.5 and 10 ms.
 const DELAY_US: (u64, u64) = (500, 10_000);
 
-/// The size of the largest cluster in which [`Verdict`]s that mark a peer up are recorded. At the start,
-/// every node marks every other node up, so in a larger cluster these verdicts would take too much memory.
+/// [`Verdict`]s that mark a peer up are recorded only if the cluster has at most this many nodes. At the
+/// start, every node marks every other node up, so in a larger cluster these verdicts would take too much
+/// memory.
 const UP_VERDICT_NODES_MAX: usize = 1_000;
 
 /// A record that the node `observer` marked the node `peer` up or down.
@@ -30,7 +32,7 @@ pub(crate) struct Verdict {
     pub(crate) is_up: bool,
 }
 
-/// A change in one node's gossip state, and when each node received it.
+/// A change in one node's gossip state, and the time at which each node received the change.
 pub(crate) struct StateChange {
     node: NodeId,
     incarnation: u64,
@@ -78,21 +80,25 @@ struct Node {
     is_alive: bool,
     /// The node's incarnation number, which is the number of times that it has started.
     incarnation: u64,
-    /// Until this time the node does not tick, and its messages queue up.
+    /// Until this time the node is paused: its gossip timer does not fire, and messages to it queue up.
     paused_until_us: u64,
     /// The node's side of a network partition.
     side: u8,
     sent_bytes: u64,
 }
 
+/// The simulated cluster and its network. Tests identify a node by its index, which is its position in `ids`
+/// and in `nodes`.
 pub(crate) struct World {
     rng: fastrand::Rng,
     settings: GossipSettings,
     ids: Vec<NodeId>,
+    /// The index of the node with each ID.
     index: HashMap<NodeId, usize>,
     nodes: Vec<Node>,
     queue: BinaryHeap<Scheduled>,
     now_us: u64,
+    /// The number of events scheduled so far. It orders events that are due at the same time.
     sequence: u64,
     /// How many of every thousand messages are lost.
     pub(crate) loss_per_mille: u64,
@@ -183,13 +189,13 @@ impl World {
         self.schedule(0, SimEvent::Tick { node, incarnation });
     }
 
-    /// Freezes the node for `ms`, as SIGSTOP would. Its messages queue up.
+    /// Freezes the node for `ms` milliseconds, as `SIGSTOP` would. Messages to the node queue up.
     pub(crate) fn pause(&mut self, node: usize, ms: u64) {
         self.nodes[node].paused_until_us = self.now_us + ms * 1_000;
     }
 
-    /// Cuts off the nodes for which `is_separated` returns `true` from the other nodes. If it returns `false`
-    /// for every node, any existing partition heals.
+    /// Cuts off the nodes for which `is_separated` returns `true` from the other nodes. If `is_separated`
+    /// returns `false` for every node, any existing partition heals.
     pub(crate) fn partition(&mut self, is_separated: impl Fn(usize) -> bool) {
         self.nodes
             .iter_mut()
@@ -197,8 +203,8 @@ impl World {
             .for_each(|(node_index, node)| node.side = u8::from(is_separated(node_index)));
     }
 
-    /// Changes the node's own gossip state. Returns an index that identifies the change in
-    /// [`World::propagation_delays_us`].
+    /// Changes the state that the node gossips about itself, by giving it a new weight. Returns an index that
+    /// identifies the change in [`World::propagation_delays_us`].
     pub(crate) fn change_state(&mut self, node: usize) -> usize {
         let now = MonoMicros(self.now_us);
         let weight = u32::try_from(self.changes.len()).unwrap_or(0) + 1_000;
@@ -247,7 +253,7 @@ impl World {
         self.ids[node]
     }
 
-    /// Bytes sent by each node since the previous call.
+    /// The number of bytes that each node has sent since the previous call of this method.
     pub(crate) fn take_sent_bytes(&mut self) -> Vec<u64> {
         self.nodes.iter_mut().map(|node| std::mem::take(&mut node.sent_bytes)).collect()
     }
@@ -346,8 +352,8 @@ impl World {
                 }
                 GossipEffect::Up { peer } => self.record_verdict(node_index, peer, true),
                 GossipEffect::Down { peer, .. } => self.record_verdict(node_index, peer, false),
-                GossipEffect::DiskSpace { peer, .. } => panic!("unexpected disk space change of {peer}"),
-                GossipEffect::HintTargets { peer, .. } => panic!("unexpected hint targets of {peer}"),
+                GossipEffect::DiskSpace { peer, .. } => panic!("unexpected `DiskSpace` effect: {peer}"),
+                GossipEffect::HintTargets { peer, .. } => panic!("unexpected `HintTargets` effect: {peer}"),
             }
         }
         assert!(self.longest_message_bytes <= MESSAGE_BYTES_MAX);

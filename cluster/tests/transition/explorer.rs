@@ -1,20 +1,22 @@
-//! Exhaustive depth-first search of the reachable states.
+//! Exhaustive depth-first search of the states that the model of a ring transition can reach. The model has a
+//! single write, and the search looks for a read that wrongly misses that write (see `main.rs`).
 
 use crate::rules::Model;
 use crate::state::{Event, Read, START};
 use std::collections::HashSet;
 use std::hash::{BuildHasherDefault, Hasher};
 
-/// Maximum number of states to explore. At this size the hash set of visited states takes 1.1 GB, and with a
-/// few more states it would double its capacity.
+/// Maximum number of states to explore. With this many states, the hash set of visited states takes 1.1 GB. A
+/// slightly higher limit would make the set grow to twice that size.
 const STATES_MAX: usize = 55_000_000;
 
 /// The result of exploring a model.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// No read misses the write in any of the `states` reachable states.
+    /// No read misses the write in any reachable state. `states` is the number of those states.
     Safe { states: usize },
-    /// No read misses the write in the first [`STATES_MAX`] states, but there are more.
+    /// No read misses the write in the first [`STATES_MAX`] states, but the model has more states, which were
+    /// not explored.
     Unfinished,
     /// A counterexample: these events end with a read that misses the write.
     Counterexample(Vec<Event>),
@@ -24,8 +26,8 @@ pub(crate) enum Outcome {
 /// or until it reaches a state that was already visited.
 pub(crate) fn explore(model: &Model) -> Outcome {
     let mut seen: HashSet<u128, BuildHasherDefault<PackedHasher>> = HashSet::from_iter([START.packed()]);
-    // The stack of states to expand, each with the event that led to it and the path length before that
-    // event.
+    // The stack of states to expand, each with the event that led to it and the length of `path` before that
+    // event. `path` is the sequence of events from the start to the current state.
     let mut stack = vec![(START, None, 0)];
     let mut path = Vec::new();
     let mut next = Vec::new();

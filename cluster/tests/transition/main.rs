@@ -1,22 +1,23 @@
-//! Exhaustive model check of a ring transition: in any order of events, no read misses a write that was
-//! acknowledged or returned by an earlier read.
+//! Exhaustive model check of a ring transition: in any order of events, a read never misses a write that has
+//! already been acknowledged, or whose value an earlier read has returned.
 //!
 //! **Modeled**: one key, one transition from its old owners to its new owners, and one write and two reads at
 //! QUORUM. The write may stop at any point. The first read may return the written value before the write is
 //! acknowledged. The second read starts after the write was acknowledged or the first read returned its
-//! value, and must find that value. A transition advances in *steps* (`Step` in `state.rs`). Each coordinator
-//! may be partitioned or frozen, and so may believe that any earlier step is still the current one. The
-//! following events can happen in any order: old owners are fenced, owners run anti-entropy, former owners
-//! delete the key, and the transition is canceled. Quorums are evaluated by the server's own `Quorum`.
+//! value, and must find that value. A transition advances in *steps* (`Step` in `state.rs`): `Streaming`,
+//! `Bridge`, and finally `Completed` or `Canceled`. Each coordinator may be partitioned or frozen, and so may
+//! believe that any earlier step is still the current one. The following events can happen in any order: old
+//! owners are fenced, owners run anti-entropy, former owners delete the key, and the transition is canceled.
+//! Quorums are evaluated by the same `Quorum` type that the server uses.
 //!
 //! **Not modeled**: how Paxos decides the steps (in the model, each decision is a single event), fallbacks
-//! and hints, ONE and ALL, read-modify-writes, a second transition, and the fencing protocol. A fence is a
-//! single event, after which the node no longer replies to coordinators that have not learned of the step
-//! `Bridge`.
+//! and hints, the consistency levels ONE and ALL, read-modify-writes, a second transition, and the details of
+//! how a node sets its fence. In the model, setting a fence is a single event, after which the node no longer
+//! replies to coordinators that have not learned of the step `Bridge`.
 //!
 //! **Result**: for the transitions below, the rules (`rules.rs`) are safe in every reachable state. To show
-//! that the model can detect faults, each rule is removed in turn, and each time the search finds a read that
-//! misses the write.
+//! that the model can detect faults, each safety rule is removed in turn (`PlantedBug` in `state.rs`), and
+//! each time the search finds a read that misses the write.
 
 #![allow(clippy::indexing_slicing, reason = "test code, where a panic is a test failure")]
 
@@ -31,15 +32,15 @@ use state::PlantedBug;
 /// Checks all states of a transition from the owners `old` to the owners `new`, in which the owners
 /// `dead_owners` have been declared dead. Each letter in these strings names one node.
 ///
-/// Also asserts the number of states, since a rule that accidentally disabled some event would make the check
-/// vacuous.
+/// Also asserts that the number of reachable states is `states`. Otherwise, a mistake in the rules that
+/// prevented some event from ever happening could make the check pass without testing that event.
 fn assert_safe(old: &str, new: &str, dead_owners: &str, states: usize) {
     let outcome = explore(&Model::new(old, new, dead_owners, None));
     assert_eq!(outcome, Outcome::Safe { states }, "{old} to {new}, declared dead: {dead_owners:?}");
 }
 
 #[test]
-fn no_read_misses_the_write_while_a_node_joins() {
+fn no_read_misses_the_write_while_one_of_three_owners_is_replaced() {
     assert_safe("ABC", "ABD", "", 3_602_589);
 }
 
@@ -61,21 +62,21 @@ fn no_read_misses_the_write_while_the_only_owner_is_replaced() {
 }
 
 #[test]
-#[ignore = "long: make nightly"]
+#[ignore = "takes minutes: part of `make nightly`"]
 fn no_read_misses_the_write_while_two_of_three_owners_are_replaced() {
     assert_safe("ABC", "ADE", "", 47_298_634);
 }
 
 #[test]
-#[ignore = "long: make nightly"]
-fn no_read_misses_the_write_between_three_and_five_owners_up_to_the_state_limit() {
+#[ignore = "takes minutes: part of `make nightly`"]
+fn a_partial_search_finds_no_missed_write_when_three_owners_become_five_or_five_become_three() {
     for (old, new) in [("ABC", "ABCDE"), ("ABCDE", "ABC")] {
         assert_eq!(explore(&Model::new(old, new, "", None)), Outcome::Unfinished, "{old} to {new}");
     }
 }
 
 #[test]
-fn without_any_one_of_the_rules_a_read_misses_the_write() {
+fn removing_any_single_rule_makes_a_read_miss_the_write() {
     for (bug, old, new) in [
         (PlantedBug::NoFences, "ABC", "ABD"),
         (PlantedBug::BridgeReadsNeedOnlyOldQuorum, "ABC", "ABD"),

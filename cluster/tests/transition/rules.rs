@@ -1,14 +1,18 @@
-//! The rules of the model: which events can happen in each state, and which state each event leads to.
+//! The rules of the model of a ring transition: which events can happen in each state, and which state each
+//! event leads to. The model has one key and one write to it, whose result is called *the row* (see
+//! `main.rs`).
 
 use crate::state::{Event, NodeSet, PlantedBug, Read, State, Step, Write};
 use gyre_cluster::level::{Consistency, Quorum};
 
 /// The model of one ring transition.
 pub(crate) struct Model {
+    /// The key's owners before the transition.
     old: NodeSet,
+    /// The key's owners after the transition.
     new: NodeSet,
-    /// Old owners that were declared dead. They are neither fenced nor used for anti-entropy, but still
-    /// reply to coordinators that reach them.
+    /// Old owners that were declared dead. They are neither fenced nor used for anti-entropy. They may in
+    /// fact still be running, so they reply to coordinators that reach them.
     dead_owners: NodeSet,
     bug: Option<PlantedBug>,
     old_quorum: Quorum,
@@ -21,7 +25,7 @@ impl Model {
     pub(crate) fn new(old: &str, new: &str, dead_owners: &str, bug: Option<PlantedBug>) -> Model {
         let [old, new, dead_owners] = [old, new, dead_owners].map(NodeSet::from_letters);
         let majority = |owners: NodeSet| Consistency::Quorum.needed(owners.count());
-        // Any set of this many old owners intersects every majority of the old owners.
+        // Any set of `sources_needed` old owners intersects every majority of the old owners.
         let sources_needed = old.count() - majority(old) + 1;
         let leaving = old.without(new | dead_owners);
         let sources = if bug == Some(PlantedBug::OneSourceFewer) {
@@ -46,6 +50,7 @@ impl Model {
         self.read(state, next);
     }
 
+    /// Appends the events in which the next step of the transition is decided.
     fn decide(&self, state: &State, next: &mut Vec<(Event, State)>) {
         let steps: &[Step] = match state.step {
             Step::Streaming => &[Step::Bridge, Step::Canceled],
@@ -56,9 +61,9 @@ impl Model {
         next.extend(steps.iter().map(|step| (Event::Decide(*step), State { step: *step, ..*state })));
     }
 
-    /// Whether every new owner has completed anti-entropy with enough old owners, counting itself. An owner
-    /// that is both old and new must do so only if a majority of the new owners is smaller than a majority of
-    /// the old owners.
+    /// Whether every new owner has completed anti-entropy with enough old owners. A node that is both an old
+    /// and a new owner needs anti-entropy only if a majority of the new owners is smaller than a majority of
+    /// the old owners. Once such a node is fenced, it counts itself as one of the required old owners.
     fn is_streaming_complete(&self, state: &State) -> bool {
         let shrinks = self.new_quorum.needed() < self.old_quorum.needed();
         self.new.iter().all(|node| {
@@ -73,8 +78,9 @@ impl Model {
     }
 
     /// Appends the events in which an old owner sets its fence, or a new owner runs anti-entropy with a
-    /// fenced old owner. Unlike in real anti-entropy, only the new owner receives the row, since additional
-    /// copies could only hide a bug in the protocol.
+    /// fenced old owner. Real anti-entropy copies rows in both directions. The model copies the row only to
+    /// the new owner, because additional copies would make reads more likely to find the row, and so could
+    /// hide a bug in the protocol.
     fn anti_entropy(&self, state: &State, next: &mut Vec<(Event, State)>) {
         if state.step != Step::Bridge {
             return;
@@ -96,11 +102,14 @@ impl Model {
         }
     }
 
-    /// Nodes that do not own the key after the transition delete it.
+    /// Appends the events in which a node deletes the key, because the transition has ended and the node is
+    /// not an owner of the key.
     fn delete_key(&self, state: &State, next: &mut Vec<(Event, State)>) {
         // Until the step `Completed`, every request needs a quorum of the old owners, and that alone ensures
-        // that reads find the write. After a cancellation, the new owners can therefore delete the key and
-        // still reply to later requests.
+        // that reads find the write. After a cancellation, the nodes that would have become owners can
+        // therefore delete the key and still reply to later requests. After a completed transition, in
+        // contrast, a former owner that has deleted the key must reject coordinators that still consider it
+        // an owner.
         let (former_owners, rejects_requests) = match state.step {
             Step::Streaming | Step::Bridge => return,
             Step::Completed => (self.old.without(self.new), true),
@@ -115,8 +124,9 @@ impl Model {
         }
     }
 
-    /// The steps that a coordinator may believe to be current: any step so far. If the transition was
-    /// canceled, that excludes `Completed`, which was never decided.
+    /// The steps that a coordinator may believe to be current: the current step and all earlier ones.
+    /// `Completed` is declared before `Canceled`, but is excluded if the transition was canceled, because it
+    /// was then never decided.
     fn possible_views(state: &State) -> impl Iterator<Item = Step> {
         let latest = state.step;
         [Step::Streaming, Step::Bridge, Step::Completed, Step::Canceled]
@@ -130,8 +140,9 @@ impl Model {
         !(state.fenced.contains(node) && view < Step::Bridge || deleted && view < Step::Completed)
     }
 
-    /// The quorum for a request made under the step `view`. If `old_owners_suffice` (a planted bug), the
-    /// bridge phase needs only a quorum of the old owners.
+    /// The quorum for a request whose coordinator believes that the current step is `view`. If
+    /// `old_owners_suffice` is `true` (a deliberate bug, see `PlantedBug`), a request in the step `Bridge`
+    /// needs only a quorum of the old owners.
     fn quorum_for(&self, view: Step, old_owners_suffice: bool) -> Quorum {
         match view {
             Step::Bridge if !old_owners_suffice => self.old_quorum.joint_with(self.new_quorum),
@@ -140,6 +151,7 @@ impl Model {
         }
     }
 
+    /// Appends the events that start or advance the write.
     fn write(&self, state: &State, next: &mut Vec<(Event, State)>) {
         let (view, acked) = match state.write {
             Write::Visible => return,
@@ -153,8 +165,9 @@ impl Model {
             Write::Running { view, acked } => (view, acked),
         };
         let targets = match view {
-            // In the streaming phase, writes are not sent to the new owners, but streaming may copy the row
-            // to them at any time. The model covers that by including the new owners among the targets.
+            // In the step `Streaming`, the real server does not send writes to the new owners, but streaming
+            // may copy the row to them at any time. The model covers that by including the new owners among
+            // the targets.
             Step::Streaming | Step::Bridge => self.old | self.new,
             Step::Completed => self.new,
             Step::Canceled => self.old,
@@ -169,6 +182,7 @@ impl Model {
         }
     }
 
+    /// Appends the events that start or advance the current read.
     fn read(&self, state: &State, next: &mut Vec<(Event, State)>) {
         let (view, responded, holding, repaired) = match state.read {
             Read::Ended | Read::Missed => return,

@@ -1,10 +1,12 @@
-//! The types of the model: nodes, steps, and the state between two events.
+//! The types of the model of a ring transition: sets of nodes, the steps of the transition, events, and the
+//! state between two events. The model has one key and one write to it, whose result is called *the row* (see
+//! `main.rs`).
 
 use std::fmt;
 use std::ops::BitOr;
 
-/// A set of nodes, as the bit mask that `Quorum` takes. A single node is represented as a set with one
-/// element.
+/// A set of nodes, as a bitmask in the form that the server's `Quorum` type uses. A single node is
+/// represented as a set with one element.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct NodeSet(pub(crate) u8);
 
@@ -61,12 +63,13 @@ pub(crate) enum Step {
     Bridge,
     /// The new owners serve requests.
     Completed,
-    /// The old owners serve requests, as before. No step follows this one or `Completed`.
+    /// The old owners serve requests, as they did before the transition. Like `Completed`, this step is
+    /// final.
     Canceled,
 }
 
-/// The state of the model's only write. A timeout needs no variant: the write then stays `Running`, and its
-/// coordinator takes no further action.
+/// The state of the model's only write. A timeout needs no variant: a write that has timed out stays
+/// `Running`, and its coordinator takes no further action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Write {
     Unsent,
@@ -81,13 +84,14 @@ pub(crate) enum Write {
     Visible,
 }
 
-/// The state of the current read. The model has two reads: the first runs until the write is `Visible`, and
-/// the second starts after that.
+/// The state of the current read. The model has two reads, one after the other. The first is concurrent with
+/// the write, and may or may not find the row. As soon as the write is `Visible`, the second read replaces
+/// the first, and this second read must find the row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Read {
     Unsent,
-    /// Of the nodes in `responded`, those in `holding` had the row, and those in `repaired` received it from
-    /// this read.
+    /// `view` is the latest step that the read's coordinator knows of. Of the nodes in `responded`, those in
+    /// `holding` had the row, and those in `repaired` received it by read repair.
     Running {
         view: Step,
         responded: NodeSet,
@@ -105,6 +109,8 @@ pub(crate) struct State {
     pub(crate) step: Step,
     /// The nodes that hold the written row.
     pub(crate) holding: NodeSet,
+    /// Old owners that have set their fence, and so reject coordinators that have not learned of the step
+    /// `Bridge`.
     pub(crate) fenced: NodeSet,
     /// Old owners that have deleted the key after losing ownership of it.
     pub(crate) deleted: NodeSet,
@@ -155,21 +161,33 @@ impl State {
 #[allow(dead_code, reason = "the fields are only printed, in a counterexample")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Event {
+    /// The transition moves to this step.
     Decide(Step),
+    /// This old owner sets its fence.
     Fence(NodeSet),
+    /// The new owner `node` completes anti-entropy with the old owner `source`.
     AntiEntropy { node: NodeSet, source: NodeSet },
+    /// This node deletes the key, which it does not own after the transition.
     DeleteKey(NodeSet),
+    /// The write starts at a coordinator whose latest known step is `view`.
     BeginWrite { view: Step },
+    /// This node stores the row and acknowledges it to the write's coordinator.
     Store(NodeSet),
+    /// The write is acknowledged to the client.
     Acknowledge,
+    /// A read starts at a coordinator whose latest known step is `view`.
     BeginRead { view: Step },
+    /// This node responds to the read.
     Query(NodeSet),
+    /// This node receives the row by read repair.
     Repair(NodeSet),
+    /// The read returns the row.
     ReturnRow,
+    /// The read ends without having found the row.
     ReturnNothing,
 }
 
-/// A planted bug: one rule of the protocol is removed.
+/// A deliberate bug, which the search must find. Each variant removes one rule of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PlantedBug {
     /// Owners run anti-entropy before the old owners are fenced.
@@ -182,7 +200,7 @@ pub(crate) enum PlantedBug {
     /// write to the old and the new owners, read from the old owners, run anti-entropy once, and then switch
     /// to the new owners.
     BridgeReadsQueryOnlyOldOwners,
-    /// A new owner runs anti-entropy with one old owner fewer than the protocol requires, and may skip old
+    /// A new owner runs anti-entropy with one fewer old owner than the protocol requires, and may skip old
     /// owners that are leaving.
     OneSourceFewer,
     /// New owners skip anti-entropy.
@@ -190,7 +208,7 @@ pub(crate) enum PlantedBug {
     /// Owners that keep the key skip anti-entropy, even though a majority of the new owners is smaller than a
     /// majority of the old owners.
     RemainingOwnersSkipRepair,
-    /// Owners that have deleted the key keep replying to coordinators that have not learned that the
+    /// Former owners that have deleted the key keep replying to coordinators that have not learned that the
     /// transition is complete.
     RespondsAfterDeletion,
 }

@@ -57,6 +57,7 @@ fn rpushx(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Coll
     push(key, if key.len(KIND) == 0 { &[] } else { args }, End::Right)
 }
 
+/// Pushes each of `elements` onto the given `end` of the list, and returns the new length.
 fn push(key: &mut KeyWriteSet, elements: &[&[u8]], end: End) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     elements.iter().for_each(|element| key.push(end, element));
@@ -73,6 +74,7 @@ fn rpop(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Collec
     pop(key, args, End::Right, "ERR wrong number of arguments for 'rpop' command")
 }
 
+/// Implements `LPOP` and `RPOP`. `arity_error` is the error text for a call with too many arguments.
 fn pop(
     key: &mut KeyWriteSet,
     args: &[&[u8]],
@@ -121,7 +123,7 @@ fn lrange(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Coll
     Ok(CollectionReply::Array(elements.map(|element| CollectionReply::bytes(element.value())).collect()))
 }
 
-/// `LTRIM key start stop`: keeps the elements that `LRANGE` would return.
+/// `LTRIM key start stop`: keeps only the elements that `LRANGE key start stop` would return.
 fn ltrim(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let range = range(key, args)?;
     let (left, right) = (key.iter(KIND, 0).take(range.start), key.iter(KIND, range.end));
@@ -161,8 +163,9 @@ fn linsert(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Col
     Ok(CollectionReply::count(key.len(KIND)))
 }
 
-/// `LREM key count element`: removes the first `count` occurrences of `element`. A negative `count` removes
-/// occurrences from the tail instead, and 0 removes all of them. Returns the number of elements removed.
+/// `LREM key count element`: removes the first `count` occurrences of `element`. If `count` is negative, it
+/// removes the last `-count` occurrences instead, and if `count` is 0, it removes all occurrences. Returns
+/// the number of elements removed.
 fn lrem(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let &[count, element] = args else { return Err(CollectionError::SYNTAX) };
     let count = integer(count)?;
@@ -176,7 +179,9 @@ fn lrem(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Collec
     Ok(CollectionReply::count(removed))
 }
 
-/// `LPOS key element [RANK rank] [COUNT count] [MAXLEN length]`: returns the indexes of the matches.
+/// `LPOS key element [RANK rank] [COUNT count] [MAXLEN
+/// length]`: returns the index of an occurrence of `element` or, with `COUNT`, the indexes of several
+/// occurrences.
 fn lpos(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let Some((element, options)) = args.split_first() else { return Err(CollectionError::SYNTAX) };
     let (mut start_rank, mut count, mut max_len) = (1, None, 0);
@@ -218,8 +223,8 @@ fn parse_match_rank(arg: &[u8]) -> Result<i64, CollectionError> {
     }
 }
 
-/// Parses the arguments `start stop`, and returns the list indexes that they select. Both bounds are
-/// inclusive.
+/// Parses the arguments `start stop`, and returns the list indexes that they select. `start` and `stop` are
+/// both inclusive.
 fn range(key: &KeyWriteSet, args: &[&[u8]]) -> Result<Range<usize>, CollectionError> {
     let &[start, stop] = args else { return Err(CollectionError::SYNTAX) };
     let (start, stop) = (integer(start)?, integer(stop)?);

@@ -65,7 +65,8 @@ fn parse_and_add(
     add(key, &members?, options)
 }
 
-/// Adds `members` or updates their scores, as far as `options` allow. Returns the reply of `ZADD`.
+/// Adds `members` or updates their scores, except where a flag in `options`, such as `NX` or `GT`, prevents
+/// the change. Returns the reply of `ZADD`.
 pub(crate) fn add(
     key: &mut KeyWriteSet,
     members: &[(f64, &[u8])],

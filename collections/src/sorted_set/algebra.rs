@@ -1,5 +1,5 @@
-//! Union, intersection and difference of sorted sets. A plain set counts as a sorted set in which every score
-//! is 1.
+//! Union, intersection and difference of sorted sets. A source key may also hold an unsorted set, which is
+//! treated as a sorted set in which every score is 1. This module also implements `ZRANGESTORE`.
 
 use gyre_storage::{Element, ElementKind, score_key};
 
@@ -55,7 +55,9 @@ enum Operation {
     Difference,
 }
 
-/// Key positions for `[destination] numkeys key …`.
+/// Finds the keys of a command whose arguments begin with `[destination] numkeys key …`. `name` is the
+/// command's name, for error messages. `destination` is the position of the destination key, if the command
+/// has one.
 fn keys(args: &[&[u8]], name: &str, destination: Option<usize>) -> Result<KeyPositions, CollectionError> {
     let first = destination.map_or(1, |at| at + 2);
     let numkeys = integer(args.get(first - 1).ok_or(CollectionError::SYNTAX)?)?;
@@ -107,7 +109,8 @@ fn zrangestore(keys: &[KeyWriteSet], args: &[&[u8]]) -> Result<MultiKeyResult, C
     Ok(store_as_sorted_set(found.into_iter().map(scored)))
 }
 
-/// A result that stores `members` as a sorted set at the destination key, and replies with their number.
+/// The result of a command that stores `members` as a sorted set at the destination key, and replies with the
+/// number of members.
 pub(crate) fn store_as_sorted_set<'a>(members: impl Iterator<Item = Scored<'a>>) -> MultiKeyResult {
     MultiKeyResult::store_and_count(
         KIND,
@@ -119,8 +122,9 @@ fn sources(keys: &[KeyWriteSet]) -> Result<Vec<Source<'_>>, CollectionError> {
     keys.iter().map(|key| Source::new(key, &[KIND, ElementKind::Set])).collect()
 }
 
-/// Returns the resulting members and scores, unordered, and whether `WITHSCORES` was given. That option is
-/// accepted only if `allows_scores`.
+/// Parses `options`, and applies `operation` to `keys`. Returns the resulting members with their scores, in
+/// no particular order, and whether `WITHSCORES` was given. That option is accepted only if `allows_scores`
+/// is true.
 fn combine<'a>(
     keys: &'a [KeyWriteSet],
     mut options: &[&[u8]],
@@ -160,8 +164,8 @@ fn combine<'a>(
         .zip(weights)
         .map(|(source, weight)| WeightedSource { source: *source, weight })
         .collect();
-    // Sort the sources from smallest to largest, as Redis does. The order in which scores are added affects
-    // the floating-point rounding of their sum.
+    // Sort the sources from smallest to largest, as Redis does. The order in which scores are summed affects
+    // floating-point rounding, so another order could give a different result than in Redis.
     weighted.sort_by_key(|weighted| weighted.source.len());
     let found = match operation {
         Union => union(&weighted, aggregate),
@@ -187,7 +191,7 @@ fn score_of(member: &Element) -> f64 {
     if member.id.kind == ElementKind::Set { 1.0 } else { member.score() }
 }
 
-/// A source and the weight by which its scores are multiplied.
+/// A source key and the weight by which its scores are multiplied.
 #[derive(Clone, Copy, Debug)]
 struct WeightedSource<'a> {
     source: Source<'a>,
@@ -232,7 +236,7 @@ mod tests {
     use crate::testing::Keyspace;
 
     #[test]
-    fn members_of_plain_sets_have_score_1() {
+    fn replies_match_redis_and_members_of_unsorted_sets_have_a_score_of_1() {
         let lines = "
             sadd s a b                       = 2
             zadd z 5 b 7 c -inf d            = 3

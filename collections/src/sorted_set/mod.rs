@@ -101,8 +101,8 @@ fn zcard(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionReply, Collecti
     Ok(CollectionReply::count(key.len(KIND)))
 }
 
-/// `ZRANK key member [WITHSCORE]`, or `ZREVRANK`: returns the number of members before `member`, in ascending
-/// order or, if `is_reversed`, in descending order.
+/// `ZRANK key member [WITHSCORE]`, or `ZREVRANK` if `is_reversed` is true: returns the number of members that
+/// precede `member`. `ZRANK` orders the members by ascending score, and `ZREVRANK` by descending score.
 fn rank(key: &KeyWriteSet, args: &[&[u8]], is_reversed: bool) -> Result<CollectionReply, CollectionError> {
     let (&name, with_score) = match args {
         [name] => (name, false),

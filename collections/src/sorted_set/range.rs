@@ -10,7 +10,7 @@ use crate::{CollectionError, CollectionReply, KeyWriteSet};
 
 use super::{KIND, members_reply, scored};
 
-/// The type of a range's bounds.
+/// What the `start` and `stop` arguments of a range are: ranks, scores, or member names (`Lex`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum By {
     Rank,
@@ -42,14 +42,17 @@ impl RangeForm {
     }
 }
 
-/// A range boundary, which lies between two members.
+/// A point between two members at which a range starts or ends. An inclusive or exclusive bound by score or
+/// by name is parsed into such a point.
 #[derive(Clone, Copy, Debug)]
 enum Boundary<'a> {
     /// Before members with this score, or after them if the `bool` is true.
     Score(f64, bool),
     /// Before the member with this name, or after it if the `bool` is true.
     Lex(&'a [u8], bool),
+    /// Before the first member.
     First,
+    /// After the last member.
     Last,
 }
 
@@ -65,10 +68,12 @@ impl Boundary<'_> {
     }
 }
 
-/// The parsed bounds of a range.
+/// The parsed `start` and `stop` arguments of a range.
 #[derive(Clone, Copy, Debug)]
 enum Bounds<'a> {
+    /// A range by rank. Both ranks are inclusive, and a negative rank counts from the end.
     Ranks(i64, i64),
+    /// A range by score or by name.
     Boundaries(Boundary<'a>, Boundary<'a>),
 }
 
@@ -85,7 +90,8 @@ impl<'a> Bounds<'a> {
         Ok(Bounds::Boundaries(start, stop))
     }
 
-    /// The ranks of the members in the range. If `is_reversed`, rank bounds count from the last member.
+    /// The ranks of the members in the range. The returned ranks always count from the lowest score. If
+    /// `is_reversed` is true, the numbers in [`Bounds::Ranks`] count from the highest score.
     fn ranks(self, key: &KeyWriteSet, is_reversed: bool) -> Range<usize> {
         let length = key.len(KIND);
         match self {
@@ -101,7 +107,8 @@ impl<'a> Bounds<'a> {
     }
 }
 
-/// Parses a score bound: `1` is inclusive, `(1` exclusive.
+/// Parses a score bound: `1` is inclusive, `(1` is exclusive. `is_stop` is true for the upper bound of a
+/// range, and false for the lower bound.
 fn score_boundary(arg: &[u8], is_stop: bool) -> Option<Boundary<'_>> {
     match arg.strip_prefix(b"(") {
         Some(score) => Some(Boundary::Score(bound(score)?, !is_stop)),
@@ -109,7 +116,8 @@ fn score_boundary(arg: &[u8], is_stop: bool) -> Option<Boundary<'_>> {
     }
 }
 
-/// Parses a lexicographic bound: `[a` is inclusive, `(a` exclusive, and `-` and `+` are the two ends.
+/// Parses a lexicographic bound: `[a` is inclusive, `(a` is exclusive, and `-` and `+` are the start and the
+/// end of the sorted set. `is_stop` is true for the upper bound of a range.
 fn lex_boundary(arg: &[u8], is_stop: bool) -> Option<Boundary<'_>> {
     match arg {
         b"-" => Some(Boundary::First),
@@ -120,8 +128,8 @@ fn lex_boundary(arg: &[u8], is_stop: bool) -> Option<Boundary<'_>> {
     }
 }
 
-/// Returns the members that `args` select, in order, and whether `WITHSCORES` was given. The syntax is
-/// `start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]`.
+/// Returns the members that `args` select, in order, and whether `WITHSCORES` was given. The syntax of `args`
+/// is `start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]`.
 pub(super) fn select<'a>(
     key: &'a KeyWriteSet,
     args: &[&[u8]],

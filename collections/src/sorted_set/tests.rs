@@ -1,4 +1,5 @@
-//! Example replies and property tests for sorted sets.
+//! Tests of the sorted set commands: examples with the replies that Redis gives, and a property test of
+//! ranges by score.
 
 use proptest::prelude::*;
 
@@ -42,7 +43,7 @@ fn replies_match_redis() {
 
 proptest! {
     #[test]
-    fn score_ranges_match_a_sorted_vec(
+    fn ranges_by_score_select_the_same_members_as_filtering_a_sorted_vec(
         scores in prop::collection::vec(-5i32..5, 0..80), min in -6i32..6, max in -6i32..6, is_exclusive: bool,
     ) {
         let mut keys = Keyspace::default();

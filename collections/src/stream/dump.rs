@@ -32,8 +32,9 @@ fn group_to_rdb(key: &KeyWriteSet, group: &Group) -> rdb::ConsumerGroup {
         consumers.iter().map(|consumer| consumer.name.clone()).zip(0..).collect();
     let pending = group.all_pending(key, Id::ZERO).map(|pending| {
         let consumer = *indexes.entry(pending.consumer).or_insert_with_key(|name| {
-            // One side of a network partition deleted this consumer while the other side delivered an entry
-            // to it. In an RDB file, every pending entry needs a consumer, so recreate the consumer.
+            // The entry's consumer does not exist, because one side of a network partition deleted the
+            // consumer while the other side delivered the entry to it. In an RDB file, every pending entry
+            // needs a consumer, so recreate the consumer.
             consumers.push(Consumer { name: name.clone(), seen_ms: pending.delivered_ms, active_ms: None });
             consumers.len() - 1
         });
@@ -60,7 +61,8 @@ fn group_to_rdb(key: &KeyWriteSet, group: &Group) -> rdb::ConsumerGroup {
     }
 }
 
-/// Converts `stream` to the elements of a key, in the format of [`pack_element`].
+/// Converts `stream` to the elements of a key. Each element is encoded as a name and a value by
+/// [`pack_element`].
 pub(crate) fn from_rdb(stream: &rdb::StreamValue, now: UnixMillis) -> Vec<(Vec<u8>, Vec<u8>)> {
     let key = &mut KeyWriteSet::new(Elements::default(), None, CommandEnv { now, actor: 0, random_seed: 0 });
     for entry in &stream.entries {

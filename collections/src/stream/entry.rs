@@ -1,15 +1,17 @@
 //! Stream entries, stored as elements. An element's value holds the entry's fields and values, each prefixed
 //! with its length as a varint.
 //!
-//! The element's name is one byte: the *primary rank* of the node that added the entry, which is that node's
-//! position in the key's preference list. For rank 0, the name is empty. The rank is stored because a
-//! consumer group tracks its progress separately for each rank ([`super::state::Group::cursors`]).
+//! An entry has no name, so the element's name is used to store the *primary rank* of the node that added the
+//! entry, which is that node's position in the key's preference list. Rank 0 is stored as an empty name, and
+//! any other rank as a single byte. The rank is stored because a consumer group tracks its progress
+//! separately for each rank ([`super::state::Group::cursors`]).
 
 use gyre_storage::{Element, ElementId, ElementKind, varint};
 
 use super::id::Id;
 use crate::{CollectionReply, KeyWriteSet};
 
+/// The ID of the element that stores the entry `id`.
 pub(super) fn element_id(id: Id) -> ElementId {
     ElementId { kind: ElementKind::StreamEntry, raw: id.0 }
 }
@@ -34,7 +36,7 @@ pub(super) fn add(key: &mut KeyWriteSet, id: Id, fields_and_values: &[&[u8]]) {
     key.put_by_id(element_id(id), if rank == 0 { &[] } else { std::slice::from_ref(&rank) }, &value);
 }
 
-/// The entry's fields and values, alternating.
+/// Iterates over the entry's first field, its value, the second field, its value, and so on.
 pub(super) fn fields_and_values(entry: &Element) -> impl Iterator<Item = &[u8]> {
     let mut rest = entry.value();
     std::iter::from_fn(move || {
@@ -55,12 +57,12 @@ pub(super) fn to_reply(entry: &Element) -> CollectionReply {
     CollectionReply::Array(vec![CollectionReply::Bytes(id_of(entry).text()), fields_reply(entry)])
 }
 
-/// The number of entries before `id`.
+/// The number of entries whose IDs are lower than `id`.
 pub(super) fn count_before(key: &KeyWriteSet, id: Id) -> usize {
     key.rank_of(element_id(id))
 }
 
-/// The number of entries up to and including `id`.
+/// The number of entries whose IDs are lower than or equal to `id`.
 pub(super) fn count_through(key: &KeyWriteSet, id: Id) -> usize {
     id.next().map_or(key.len(ElementKind::StreamEntry), |next| count_before(key, next))
 }

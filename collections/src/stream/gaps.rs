@@ -1,13 +1,15 @@
 //! Gaps: the ID ranges in which a stream entry may appear late.
 //!
-//! If the outcome of an `XADD` is unknown, its entry may be stored on only one replica, and reach the other
-//! replicas after entries with higher IDs. A consumer group remembers the last ID that it has read for each
-//! *primary rank* (the position in the key's preference list of the node that added the entry). If the group
-//! has already read a higher ID of the same rank, it would skip the late entry forever.
+//! If the outcome of an `XADD` is unknown, for example after a timeout, its entry may be stored on only one
+//! replica at first. The other replicas may then receive it later than entries with higher IDs. Such an entry
+//! is a *late entry*. A consumer group remembers the last ID that it has read for each *primary rank* (the
+//! position in the key's preference list of the node that added the entry). If the group has already read a
+//! higher ID of the same rank, it would skip the late entry forever.
 //!
-//! To prevent that, a primary switches to a new [actor ID](crate::actor) after such an `XADD`, and on each
-//! restart. The first `XADD` under a new actor ID records a gap: the range between the previous ID of its
-//! rank and the new entry's ID. Consumer groups search the gaps for entries that they have not delivered.
+//! To prevent that, a primary switches to a new [actor ID](crate::actor), the number that identifies its
+//! writes, after such an `XADD` and on each restart. The first `XADD` under a new actor ID records a gap: the
+//! range between the last entry ID that was added under the same primary rank and the new entry's ID.
+//! Consumer groups search the gaps for entries that they have not delivered.
 
 use gyre_storage::{Element, ElementKind, varint};
 
@@ -18,20 +20,21 @@ use crate::KeyWriteSet;
 
 /// Maximum number of gaps that are kept for each primary rank. The oldest gaps are dropped first.
 const GAPS_MAX: usize = 16;
-/// Maximum number of entries that are examined in each gap, from its start. A late entry was added soon after
-/// the entry at which the gap starts, so the rest of the gap need not be searched.
+/// Maximum number of entries that are examined in each gap, beginning at the start of the gap. A late entry
+/// was added soon after the entry at which the gap starts, so the rest of the gap need not be searched.
 const SEARCHED_ENTRIES_MAX: usize = 16;
 
-/// The gaps of `rank`, each as a pair of exclusive bounds. The element that stores them begins with the ID of
-/// the actor that added the rank's last entry. This function skips that ID.
+/// The gaps of `rank`, each as a pair of exclusive bounds. They are stored in one element, whose value begins
+/// with the actor ID under which the rank's last entry was added. This function skips that actor ID.
 fn gaps(key: &KeyWriteSet, rank: u8) -> Vec<(Id, Id)> {
     let mut reader = Reader(key.get_by_id(gaps_element_id(rank)).map_or(&[], Element::value));
     reader.number();
     std::iter::from_fn(|| (!reader.0.is_empty()).then(|| (reader.id(), reader.id()))).collect()
 }
 
-/// Records a gap, unless the current actor also added the previous entry of this primary rank. Call this
-/// before adding the entry `id`. `last` is the last ID that was added under this rank.
+/// Records a gap that ends at `id`, unless the previous entry of this node's primary rank was added under the
+/// current actor ID. Call this function before adding the entry `id`. `last` is the ID of that previous
+/// entry.
 pub(super) fn record_gap(key: &mut KeyWriteSet, last: Id, id: Id) {
     let (rank, element_id) = (key.primary_rank(), gaps_element_id(key.primary_rank()));
     if key.get_by_id(element_id).is_some_and(|element| Reader(element.value()).number() == key.actor()) {

@@ -12,10 +12,12 @@ const NO_KEY: CollectionError = CollectionError::text(
      empty stream automatically.",
 );
 
-/// The options that follow the ID.
+/// The options of `XGROUP CREATE` and `XGROUP SETID`, which follow the ID argument.
 #[derive(Default)]
 struct Options {
+    /// `MKSTREAM`: whether to create the stream if it does not exist.
     may_create: bool,
+    /// `ENTRIESREAD`, or `None` if the option is absent or -1.
     entries_read: Option<u64>,
 }
 
@@ -62,11 +64,12 @@ pub(super) fn create(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
         return Err(CollectionError::text("BUSYGROUP Consumer Group name already exists"));
     }
     if !exists {
+        // Create an empty stream by storing its metadata (a `Head`) with default values.
         Head::update(key, key.primary_rank(), |_| {});
     }
     let mut group = Group::new(name);
-    // Remove anything that remains of an earlier group with this name. While one side of a network partition
-    // destroyed that group, the other side may have added pending entries to it.
+    // Remove anything that remains of an earlier group with this name. If one side of a network partition
+    // destroyed that group, the other side may have added pending entries to it in the meantime.
     group.remove(key);
     group.set_start(key, start);
     group.entries_read = options.entries_read;
@@ -118,7 +121,8 @@ pub(super) fn create_consumer(
     Ok(CollectionReply::flag(is_new))
 }
 
-/// `XGROUP DELCONSUMER key group consumer`: returns the consumer's number of pending entries.
+/// `XGROUP DELCONSUMER key group consumer`: deletes the consumer and its pending entries, and returns the
+/// number of those entries.
 pub(super) fn delete_consumer(
     key: &mut KeyWriteSet,
     args: &[&[u8]],

@@ -7,7 +7,8 @@ use crate::CollectionError;
 const INVALID: CollectionError =
     CollectionError::text("ERR Invalid stream ID specified as stream command argument");
 
-/// The ID of a stream entry. IDs are ordered numerically.
+/// The ID of a stream entry. The upper 64 bits are the time and the lower 64 bits are the sequence number, so
+/// IDs are ordered by time first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Id(pub(super) u128);
 
@@ -26,7 +27,7 @@ impl Id {
         (half(64), half(0))
     }
 
-    /// The next ID; `None` after the maximum.
+    /// The next higher ID, or `None` if this is [`Id::MAX`].
     pub(super) fn next(self) -> Option<Id> {
         self.0.checked_add(1).map(Id)
     }
@@ -35,8 +36,9 @@ impl Id {
     /// position in the key's preference list.
     ///
     /// Each primary rank has its own range of 2^32 sequence numbers in each millisecond, so two primaries on
-    /// different sides of a partition never generate the same ID. If the rank's range has no sequence number
-    /// after that of `last`, the new ID uses the next millisecond.
+    /// different sides of a partition never generate the same ID. If `now` is not later than the time of
+    /// `last`, the new ID keeps that time and gets a higher sequence number from the rank's range. If the
+    /// range has no higher sequence number, the new ID uses the next millisecond instead.
     pub(super) fn generate(last: Id, now: UnixMillis, rank: u8) -> Option<Id> {
         let (ms, sequence) = last.parts();
         let first = first_sequence(rank);
@@ -75,7 +77,7 @@ impl Id {
         }
     }
 
-    /// Like [`Id::parse`], but also accepts `-` and `+` for the minimum and the maximum.
+    /// Like [`Id::parse`], but also accepts `-` and `+` for the lowest and the highest possible ID.
     pub(super) fn parse_bound(arg: &[u8], default_sequence: u64) -> Result<Id, CollectionError> {
         match arg {
             b"-" => Ok(Id::ZERO),
@@ -94,7 +96,7 @@ impl Id {
         }
     }
 
-    /// Parses the end of a range, like [`Id::parse_start`].
+    /// Parses the end of a range. A leading `(` makes it exclusive.
     pub(super) fn parse_end(arg: &[u8]) -> Result<Id, CollectionError> {
         match strip_exclusive_prefix(arg) {
             Some(arg) => {

@@ -31,13 +31,14 @@ impl StreamStats {
         StreamStats { head: Head::aggregate(key), length, first: first(key).unwrap_or_default() }
     }
 
-    /// Whether an entry at or after `start` may have been deleted.
+    /// Whether `XDEL` may have deleted an entry whose ID is `start` or higher.
     fn has_deletions_from(&self, start: Id) -> bool {
         let deleted = self.head.max_deleted_id;
         self.length > 0 && deleted != Id::ZERO && self.first <= deleted && start <= deleted
     }
 
-    /// The number of entries ever added up to `id`, if it can be determined.
+    /// The number of entries with IDs up to and including `id` that have ever been added, or `None` if that
+    /// number cannot be determined.
     fn added_up_to(&self, id: Id) -> Option<u64> {
         let Head { last_id: last, max_deleted_id: deleted, entries_added: added } = self.head;
         if added == 0 || id == last || self.length == 0 && id < last {
@@ -51,8 +52,8 @@ impl StreamStats {
         }
     }
 
-    /// A group's `entries-read` after the group has read the entry `id`, given the previous value
-    /// `entries_read`.
+    /// The value of a group's `entries-read` counter after the group has read the entry `id`. `entries_read`
+    /// is the counter's previous value.
     pub(super) fn entries_read_after(&self, entries_read: Option<u64>, id: Id) -> Option<u64> {
         match entries_read {
             Some(entries_read) if !self.has_deletions_from(id) => Some(entries_read.saturating_add(1)),
@@ -61,6 +62,7 @@ impl StreamStats {
         }
     }
 
+    /// The group's `lag`, which is the number of entries that it has yet to read, or nil if that is unknown.
     fn lag(&self, group: &Group) -> CollectionReply {
         let entries_read = match group.entries_read {
             _ if self.head.entries_added == 0 => Some(0),
@@ -92,7 +94,8 @@ pub(super) fn stream(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
     if !check_stream(key)? {
         return Err(NO_SUCH_KEY);
     }
-    let full = match options {
+    // For the `FULL` form, this is the maximum number of entries to list. Otherwise it is `None`.
+    let full_count = match options {
         [] => None,
         [full] if is(full, "full") => Some(FULL_COUNT_DEFAULT),
         [full, option, count] if is(full, "full") && is(option, "count") => {
@@ -105,6 +108,8 @@ pub(super) fn stream(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
         _ => return Err(CollectionError::INVALID_OPTIONS),
     };
     let (stats, groups) = (StreamStats::of(key), Group::all(key));
+    // Gyre has no radix tree. The two `radix-tree-*` fields are derived from the number of blocks in which
+    // Redis would store the entries.
     let blocks = trim::block_count(key);
     let mut fields = vec![
         ("length", CollectionReply::count(key.len(ElementKind::StreamEntry))),
@@ -115,7 +120,7 @@ pub(super) fn stream(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
         ("entries-added", integer_reply(stats.head.entries_added)),
         ("recorded-first-entry-id", id_reply(stats.first)),
     ];
-    if let Some(count) = full {
+    if let Some(count) = full_count {
         let entries = key.iter(ElementKind::StreamEntry, 0).take(count).map(to_reply);
         fields.push(("entries", CollectionReply::Array(entries.collect())));
         let groups = groups.iter().map(|group| describe_group(key, group, &stats, count));
@@ -138,7 +143,7 @@ pub(super) fn stream(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
 fn describe_group(key: &KeyWriteSet, group: &Group, stats: &StreamStats, count: usize) -> CollectionReply {
     let pending: Vec<Pending> = group.all_pending(key, Id::ZERO).collect();
     let by_consumer = by_consumer(&pending);
-    let all = pending.iter().take(count).map(|pending| {
+    let group_entries = pending.iter().take(count).map(|pending| {
         let consumer = CollectionReply::bytes(&pending.consumer);
         CollectionReply::Array(vec![
             id_reply(pending.id),
@@ -170,7 +175,7 @@ fn describe_group(key: &KeyWriteSet, group: &Group, stats: &StreamStats, count: 
         ("entries-read", group.entries_read.map_or(CollectionReply::Nil, integer_reply)),
         ("lag", stats.lag(group)),
         ("pel-count", CollectionReply::count(pending.len())),
-        ("pending", CollectionReply::Array(all.collect())),
+        ("pending", CollectionReply::Array(group_entries.collect())),
         ("consumers", CollectionReply::Array(consumers.collect())),
     ])
 }
@@ -203,11 +208,11 @@ pub(super) fn groups(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionRep
 
 /// `XINFO CONSUMERS key group`.
 pub(super) fn consumers(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
-    let &[name, group] = args else { return Err(CollectionError::SYNTAX) };
+    let &[key_name, group] = args else { return Err(CollectionError::SYNTAX) };
     if !check_stream(key)? {
         return Err(NO_SUCH_KEY);
     }
-    let group = Group::find(key, group).ok_or_else(|| no_group_error(name, group))?;
+    let group = Group::find(key, group).ok_or_else(|| no_group_error(key_name, group))?;
     let pending: Vec<Pending> = group.all_pending(key, Id::ZERO).collect();
     let (by_consumer, now) = (by_consumer(&pending), key.now().0);
     let consumers = group.consumers(key).into_iter().map(|Consumer { name, seen_ms, active_ms }| {

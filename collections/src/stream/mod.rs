@@ -90,8 +90,9 @@ fn xadd(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Collec
     if !check_stream(key)? && !may_create {
         return Ok(CollectionReply::Nil);
     }
-    // Read the stream's last ID and entry count before the first write. Reading them iterates over the key's
-    // elements, and once a write set has changes, iterating requires a copy of those elements.
+    // Read the stream's last ID and entry count before the first write. Reading them requires iterating over
+    // the key's elements. Once `key` has uncommitted changes, it can iterate only by first making an
+    // expensive copy of those elements.
     let (Head { last_id: last, entries_added: added, .. }, rank) = (Head::aggregate(key), key.primary_rank());
     if last == Id::MAX {
         return Err(CollectionError::text(
@@ -139,6 +140,7 @@ fn xrevrange(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, C
     range(key, (start, end), options, true)
 }
 
+/// Implements `XRANGE`, or `XREVRANGE` if `is_reversed` is true.
 fn range(
     key: &KeyWriteSet,
     (start, end): (&[u8], &[u8]),
@@ -241,10 +243,12 @@ fn xsetid(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Coll
             "ERR The entries_added specified in XSETID is smaller than the target stream length",
         ));
     }
-    let ranks_beyond_id: Vec<u8> =
+    // The stream's last ID is the maximum of the last IDs that are stored for each primary rank, so every
+    // stored ID that is greater than `id` must be lowered.
+    let ranks_to_lower: Vec<u8> =
         Head::all(key).filter(|(_, head)| head.last_id > id).map(|(rank, _)| rank).collect();
     (0..=SHARED_RANK).for_each(|rank| gaps::clear(key, rank));
-    ranks_beyond_id.into_iter().for_each(|rank| Head::update(key, rank, |head| head.last_id = id));
+    ranks_to_lower.into_iter().for_each(|rank| Head::update(key, rank, |head| head.last_id = id));
     Head::update(key, key.primary_rank(), |head| {
         let added_by_others = current.entries_added.wrapping_sub(head.entries_added);
         *head = Head {
@@ -293,4 +297,5 @@ pub(crate) fn unpack_element(key: &mut KeyWriteSet, name: &[u8], value: &[u8]) {
     }
 }
 
+/// The length of an encoded [`ElementId`]: one byte for the kind, and 16 bytes for the number.
 const ELEMENT_ID_BYTES: usize = 17;

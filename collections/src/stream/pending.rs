@@ -76,7 +76,8 @@ pub(super) fn xpending(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collecti
     Ok(CollectionReply::Array(entries.collect()))
 }
 
-/// The summary form of `XPENDING`: the count, the lowest and highest ID, and the count per consumer.
+/// The summary form of `XPENDING`: the number of pending entries, their lowest and highest ID, and the number
+/// of pending entries of each consumer.
 fn summary(key: &KeyWriteSet, group: &Group) -> CollectionReply {
     let (mut count, mut id_range, mut by_consumer) = (0, None, BTreeMap::<Vec<u8>, usize>::new());
     for pending in group.all_pending(key, Id::ZERO) {
@@ -117,16 +118,24 @@ fn touch_consumer(key: &mut KeyWriteSet, group: &Group, name: &[u8]) -> Consumer
 
 /// The options that `XCLAIM` or `XAUTOCLAIM` applies to each entry that it claims.
 struct ClaimOptions {
+    /// An entry is claimed only if its last delivery was at least this many milliseconds ago.
     min_idle_ms: u64,
+    /// The delivery time to record, as a Unix time in milliseconds. It is the current time, unless `IDLE` or
+    /// `TIME` specifies another.
     delivered_ms: u64,
+    /// `RETRYCOUNT`: the delivery count to record.
     retry_count: Option<u64>,
+    /// `FORCE`: claim an entry even if it is not pending.
     is_forced: bool,
+    /// `JUSTID`: reply with only the entry's ID, and do not increment its delivery count.
     is_just_id: bool,
-    /// `LASTID`: the group's last delivered ID is raised to this ID if it is lower.
+    /// `LASTID`: if the group's last delivered ID is lower than this ID, it is raised to this ID.
     last_id: Id,
 }
 
 impl ClaimOptions {
+    /// Parses the `min-idle-time` argument, and sets all other options to their defaults. `error_text` is the
+    /// error for a `min_idle` that is not an integer.
     fn new(
         key: &KeyWriteSet,
         min_idle: &[u8],
@@ -148,7 +157,7 @@ impl ClaimOptions {
     fn parse_options(&mut self, key: &KeyWriteSet, args: &[&[u8]]) -> Result<(), CollectionError> {
         let now = i64::try_from(key.now().0).unwrap_or(i64::MAX);
         let number = |arg, error_text| parse_integer(arg).ok_or(CollectionError::text(error_text));
-        // As in Redis, a negative or future time means now.
+        // As in Redis, a time that is negative or in the future is replaced with the current time.
         let time = |ms: i64| u64::try_from(ms).unwrap_or(key.now().0).min(key.now().0);
         let mut rest = args;
         loop {
@@ -206,6 +215,7 @@ impl ClaimOptions {
         Some(self.assign(key, &mut pending, consumer))
     }
 
+    /// Transfers `pending` to `consumer`, and returns the reply for that entry.
     fn assign(
         &self,
         key: &mut KeyWriteSet,
@@ -271,7 +281,7 @@ pub(super) fn xclaim(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
 /// the key's name.
 pub(super) fn xautoclaim(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     const BAD_COUNT: CollectionError = CollectionError::text("ERR COUNT must be > 0");
-    let [name, group, consumer, min_idle, start, options @ ..] = args else {
+    let [key_name, group, consumer, min_idle, start, options @ ..] = args else {
         return Err(CollectionError::SYNTAX);
     };
     let mut claim = ClaimOptions::new(key, min_idle, "ERR Invalid min-idle-time argument for XAUTOCLAIM")?;
@@ -290,7 +300,7 @@ pub(super) fn xautoclaim(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collec
             _ => return Err(CollectionError::SYNTAX),
         }
     }
-    let group = find(key, name, group)?;
+    let group = find(key, key_name, group)?;
     check_stream_name(consumer)?;
     let count = count.min(pending_entries_max(consumer));
     let mut consumer = touch_consumer(key, &group, consumer);

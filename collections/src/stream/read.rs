@@ -1,4 +1,6 @@
-//! `XREAD` and `XREADGROUP`, executed on one stream at a time.
+//! `XREAD` and `XREADGROUP`, executed on one stream at a time. The server parses the client's command into a
+//! [`StreamReadRequest`], and then calls a handler in this module once for each stream. The handlers
+//! therefore take simpler arguments than the commands that clients send.
 
 use gyre_storage::{Element, ElementKind};
 
@@ -26,12 +28,12 @@ pub struct StreamReadRequest<'a> {
     pub count: usize,
     /// `NOACK`: delivered entries count as acknowledged.
     pub is_noack: bool,
-    /// Each key with its start ID argument.
+    /// For each stream, its key and the argument that says where to start reading: an ID, `$` or `>`.
     pub streams: Vec<(&'a [u8], &'a [u8])>,
 }
 
 impl<'a> StreamReadRequest<'a> {
-    /// Parses the arguments of `XREADGROUP` if `is_xreadgroup`, and otherwise of `XREAD`.
+    /// Parses the arguments of `XREADGROUP` if `is_xreadgroup` is true, and those of `XREAD` otherwise.
     pub fn parse(args: &[&'a [u8]], is_xreadgroup: bool) -> Result<StreamReadRequest<'a>, CollectionError> {
         let mut request =
             StreamReadRequest { group: None, block_ms: None, count: 0, is_noack: false, streams: Vec::new() };
@@ -92,7 +94,7 @@ fn parse_timeout(arg: &[u8]) -> Result<u64, CollectionError> {
     u64::try_from(ms).map_err(|_| CollectionError::text("ERR timeout is negative"))
 }
 
-/// The ID after which a stream is read.
+/// The position at which `XREAD` starts: it returns only entries with IDs higher than this one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadStart(Id);
 
@@ -123,7 +125,8 @@ pub(super) fn xread(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionR
     Ok(array_or_nil(entries.map(to_reply).collect()))
 }
 
-/// Checks that `XREADGROUP` can read `key`, named `key_name`, with this `group` and `start` argument.
+/// Checks that `XREADGROUP` can read the stream in `key`: the consumer group `group` must exist, and the
+/// `start` argument must be valid. `key_name` is used only in the error message.
 pub fn check_group_read(
     key: &KeyWriteSet,
     key_name: &[u8],
@@ -134,7 +137,7 @@ pub fn check_group_read(
 }
 
 /// Looks up the group, and parses `start`. The returned ID is `None` if `start` is `>`, which requests new
-/// entries. Otherwise the command requests the consumer's pending entries after that ID.
+/// entries. Any other `start` is an ID, and requests the consumer's pending entries with higher IDs.
 fn find_group(
     key: &KeyWriteSet,
     key_name: &[u8],
@@ -159,8 +162,9 @@ fn find_group(
     }
 }
 
-/// `XREADGROUP` on one stream, with the arguments `key group consumer count noack|ack start`. Returns nil if
-/// there are no new entries.
+/// `XREADGROUP` on one stream, with the arguments `key group consumer count noack|ack start`. The fifth
+/// argument is `noack` if the client gave the `NOACK` option, and `ack` otherwise. Returns nil if `start` is
+/// `>` and there are no new entries.
 pub(super) fn xreadgroup(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let &[key_name, group, consumer, count, ack_mode, start] = args else {
         return Err(CollectionError::SYNTAX);
@@ -237,7 +241,8 @@ fn deliver(key: &mut KeyWriteSet, group: &mut Group, count: usize) -> Vec<(Id, C
     } else if missed_count > 0 {
         group.write(key);
     } else if is_behind {
-        // Advance the per-rank cursors, or the next read would scan the same entries again.
+        // There was nothing to deliver, but some cursors are below the last delivered ID. Advance them, so
+        // that the next read does not scan the same entries again.
         group.advance(key, &cursors, group.last_delivered_id, false);
         group.write(key);
     }
@@ -275,6 +280,7 @@ fn array_or_nil(entries: Vec<CollectionReply>) -> CollectionReply {
     if entries.is_empty() { CollectionReply::Nil } else { CollectionReply::Array(entries) }
 }
 
+/// Parses the maximum number of entries to return. Zero or a negative number means no limit.
 fn parse_count(count: &[u8]) -> Result<usize, CollectionError> {
     Ok(match usize::try_from(integer(count)?).unwrap_or(0) {
         0 => usize::MAX,

@@ -1,10 +1,11 @@
 //! A stream's metadata, stored as elements of [`ElementKind::Stream`].
 //!
-//! An element ID has four fields, starting at the highest bit: the number of a consumer group (42 bits), a
-//! section within that group (2 bits), an item within that section (80 bits) and a *primary rank* (4 bits).
-//! The primary rank is the position of the writing node in the key's preference list. In the table,
-//! "writer's" means that the ID contains that rank, so primaries of different ranks write different elements.
-//! "Shared" means that all primaries write the same element, whose ID contains [`SHARED_RANK`].
+//! The ID of such an element has four fields, starting at the highest bit: the number of a consumer group (42
+//! bits), a section within that group (2 bits), an item within that section (80 bits) and a *primary rank* (4
+//! bits). The primary rank is the position of the writing node in the key's preference list. In the table's
+//! rank column, "writer's" means that the ID contains the rank of the node that wrote the element, so
+//! primaries of different ranks write different elements. "Shared" means that all primaries write the same
+//! element, whose ID contains [`SHARED_RANK`].
 //!
 //! | element | group | section | item | rank | name | value |
 //! |---|---|---|---|---|---|---|
@@ -17,13 +18,13 @@
 //!
 //! A group's number is the hash of its name, so both sides of a network partition derive the same number.
 //!
-//! A pending entry has the rank of the primary that first delivered it. That primary therefore knows all
-//! pending entries of its rank, and can replace their tombstones with a trim watermark (see
-//! [`gyre_storage::StreamTrim`]).
+//! The element ID of a pending entry contains the rank of the primary that first delivered the entry. A
+//! primary therefore knows all pending entries of its own rank, and can replace their tombstones with a trim
+//! watermark (see [`gyre_storage::StreamTrim`]).
 //!
-//! In section 2, the item holds the entry ID as 44 bits of time and 36 bits of sequence number. An ID is too
-//! large for that if its time is beyond the year 2527, or if its sequence number is 2^36 or more. This
-//! happens only if a client has chosen such an ID.
+//! In section 2, the item holds the entry ID as 44 bits of time and 36 bits of sequence number. An entry ID
+//! does not fit if its time is beyond the year 2527, or if its sequence number is 2^36 or more. Such a *large
+//! ID* occurs only if a client has chosen it, and its pending entry is stored in section 3.
 
 use gyre_storage::{Element, ElementId, ElementKind, Elements, SHARED_RANK, varint};
 
@@ -47,7 +48,7 @@ fn element_id(group: u128, section: u128, item: u128, rank: u8) -> ElementId {
     ElementId { kind: KIND, raw }
 }
 
-/// The upper `bits` of the hash of `name`.
+/// The hash of `name`, truncated to a length of `bits` by keeping the most significant bits.
 fn hash(name: &[u8], bits: u32) -> u128 {
     ElementId::named(KIND, name).raw >> (u128::BITS - bits)
 }
@@ -56,13 +57,14 @@ pub(super) fn gaps_element_id(rank: u8) -> ElementId {
     element_id(0, 0, 1, rank)
 }
 
+/// Appends the entry ID `id` to `out`, as two varints.
 pub(super) fn put_id(out: &mut Vec<u8>, id: Id) {
     let (ms, sequence) = id.parts();
     varint::put(out, ms);
     varint::put(out, sequence);
 }
 
-/// Reads varints from an element's value. Missing numbers read as 0.
+/// Reads varints from an element's value. Reading past the end of the value yields 0.
 pub(super) struct Reader<'a>(pub(super) &'a [u8]);
 
 impl Reader<'_> {
@@ -96,7 +98,7 @@ impl Head {
         element_id(0, 0, 0, rank)
     }
 
-    /// The heads of all ranks.
+    /// Iterates over the stored heads, each with its primary rank.
     pub(super) fn all(key: &KeyWriteSet) -> impl Iterator<Item = (u8, Head)> + Clone {
         let end = Head::element_id(SHARED_RANK);
         let heads = key.iter(KIND, 0).take_while(move |element| element.id <= end);
@@ -133,22 +135,24 @@ impl Head {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Group {
     pub(super) name: Vec<u8>,
-    /// The hash of `name`, with which the IDs of all of the group's elements begin.
+    /// The hash of `name`. It forms the upper bits of the ID of every element that belongs to this group.
     number: u128,
     /// The position that a client has set, for example with `XGROUP CREATE` or `XGROUP SETID`. Only entries
     /// with higher IDs are delivered.
     pub(super) start: Id,
     /// The last ID delivered.
     pub(super) last_delivered_id: Id,
-    /// The number of entries added up to `last_delivered_id` (`entries-read`), if known.
+    /// The `entries-read` counter: the number of entries with IDs up to `last_delivered_id` that have ever
+    /// been added to the stream. `None` if that number is unknown.
     pub(super) entries_read: Option<u64>,
     /// For each primary rank, the ID up to which the group has scanned that rank's entries. Usually this is
-    /// the `last_id` that the rank's [`Head`] had at the time of the scan. If the head has advanced since,
-    /// the rank may have undelivered entries even below `last_delivered_id`, added on the other side of a
-    /// partition.
+    /// the `last_id` that the rank's [`Head`] had at the time of the scan. If that `last_id` has changed
+    /// since the scan, a primary of that rank may have added entries on the other side of a network
+    /// partition. Those entries have not been delivered, even though their IDs may be lower than
+    /// `last_delivered_id`.
     scanned_ids: Vec<(u8, Id)>,
-    /// The IDs of the late entries (see [`super::gaps`]) that have been delivered, so that they are not
-    /// delivered again.
+    /// The IDs of the late entries that have been delivered, which are kept so that those entries are not
+    /// delivered again. A late entry is one that arrived after entries with higher IDs (see [`super::gaps`]).
     pub(super) delivered_late_ids: Vec<Id>,
 }
 
@@ -252,7 +256,8 @@ impl Group {
         self.mark_all_scanned(key);
     }
 
-    /// Records the current last ID of every rank as scanned.
+    /// Records that the group has scanned the entries of every primary rank up to that rank's current last
+    /// ID.
     fn mark_all_scanned(&mut self, key: &KeyWriteSet) {
         self.scanned_ids = Head::all(key).map(|(rank, head)| (rank, head.last_id)).collect();
     }
@@ -276,13 +281,14 @@ impl Group {
         Head::all(key).map(cursor).collect()
     }
 
-    /// Records that the entries after `cursors` have been delivered up to `end`. `has_more` is whether
-    /// further entries may follow.
+    /// Records that a read which started at `cursors` (from [`Group::cursors`]) has delivered all entries up
+    /// to and including `end`. `has_more` is true if the read stopped because it reached its `COUNT`, so that
+    /// undelivered entries may remain.
     pub(super) fn advance(&mut self, key: &KeyWriteSet, cursors: &[(u8, Id)], end: Id, has_more: bool) {
         if has_more && end < self.last_delivered_id {
             // This read reached its `COUNT` while it was still catching up on entries below
-            // `last_delivered_id`. Advance the lagging ranks only to `end`, so that the next read continues
-            // from there.
+            // `last_delivered_id`. Advance the cursors that are below `last_delivered_id` only as far as
+            // `end`, so that the next read continues from there.
             let lagging = cursors.iter().filter(|(_, cursor)| *cursor < self.last_delivered_id);
             let lagging: Vec<(u8, Id)> = lagging.map(|(rank, cursor)| (*rank, end.max(*cursor))).collect();
             self.scanned_ids.retain(|(rank, _)| lagging.iter().all(|(other_rank, _)| other_rank != rank));
@@ -348,7 +354,7 @@ impl Consumer {
     }
 }
 
-/// A pending entry: delivered but not acknowledged.
+/// A pending entry: an entry that has been delivered to a consumer, but not yet acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Pending {
     pub(super) id: Id,
@@ -392,7 +398,7 @@ impl Pending {
 }
 
 impl Group {
-    /// The element ID of the pending entry `id`, if a primary of `rank` delivered it.
+    /// The element ID under which a primary of `rank` stores the pending entry `id`.
     fn pending_element_id(&self, id: Id, rank: u8) -> ElementId {
         let (ms, sequence) = id.parts();
         if ms >> MS_BITS == 0 && sequence >> SEQUENCE_BITS == 0 {
@@ -402,12 +408,14 @@ impl Group {
         element_id(self.number, HASHED_PENDING_SECTION, hash(&id.0.to_be_bytes(), 80), rank)
     }
 
-    /// Creates the pending entry for the first delivery of `id`, to `consumer`, at the current time.
+    /// Creates a pending entry which records that the entry `id` is now being delivered for the first time,
+    /// to `consumer`. The caller must store it with [`Pending::write`].
     pub(super) fn new_pending(&self, key: &KeyWriteSet, id: Id, consumer: &[u8]) -> Pending {
         let element_id = self.pending_element_id(id, key.primary_rank());
         Pending { id, element_id, delivered_ms: key.now().0, delivery_count: 1, consumer: consumer.to_vec() }
     }
 
+    /// Looks up the pending entry `id`, under whichever primary rank it is stored.
     pub(super) fn pending(&self, key: &KeyWriteSet, id: Id) -> Option<Pending> {
         let first = self.pending_element_id(id, 0);
         let found = key.iter(KIND, key.rank_of(first)).next();
@@ -424,7 +432,7 @@ impl Group {
         existed
     }
 
-    /// The pending entries from `start` on, in ID order.
+    /// Iterates over the pending entries whose IDs are `start` or higher, in ascending order of ID.
     pub(super) fn all_pending<'a>(
         &self,
         key: &'a KeyWriteSet,
@@ -435,6 +443,8 @@ impl Group {
             key.iter(KIND, key.rank_of(first)).take_while(is_in_group(self.number)).map(Pending::decode)
         };
         let mut hashed = pending_from(element_id(self.number, HASHED_PENDING_SECTION, 0, 0)).peekable();
+        // Pending entries with large IDs are stored in the order of their hashes. If there are any, all
+        // pending entries must be collected and sorted.
         if hashed.peek().is_some() {
             let mut all: Vec<Pending> =
                 pending_from(element_id(self.number, PENDING_SECTION, 0, 0)).collect();
@@ -476,8 +486,9 @@ mod tests {
     use super::*;
     use crate::testing::empty_write_set;
 
+    /// `entries_read` is stored incremented by one, with 0 meaning unknown, so `u64::MAX` cannot be stored.
     #[test]
-    fn the_highest_group_number_is_listed_once_and_an_overflowing_read_count_is_unknown() {
+    fn the_group_with_the_highest_number_is_listed_once_and_a_maximal_entries_read_becomes_unknown() {
         let mut key = empty_write_set(1);
         let group =
             Group { number: u128::MAX >> GROUP_SHIFT, entries_read: Some(u64::MAX), ..Group::new(b"last") };

@@ -2,7 +2,8 @@
 //! stored size of a long-lived stream stays proportional to its number of entries.
 //!
 //! Some handlers expect the key's name as their first argument. In a line such as `xpending s s g`, the first
-//! `s` selects the key, and the second `s` is that argument.
+//! `s` selects the key, and the second `s` is that argument. The handlers of `xread` and `xreadgroup` read a
+//! single stream, and their arguments differ from those that clients send (see `read.rs`).
 
 use std::collections::BTreeSet;
 
@@ -63,8 +64,10 @@ fn replies_match_redis() {
     Keyspace::default().check(lines);
 }
 
+/// A large ID is an entry ID that does not fit into the element ID of a pending entry, and is hashed instead
+/// (see `state.rs`).
 #[test]
-fn oversized_ids_keep_their_order_in_the_pending_list() {
+fn pending_entries_with_large_ids_are_listed_in_id_order() {
     let mut keys = Keyspace::default();
     keys.check(
         "xadd s 5-18446744073709551615 a 1    = 5-18446744073709551615
@@ -95,8 +98,9 @@ impl Side {
         Side { elements: Elements::default(), rank, writer_id: 7 }
     }
 
-    /// Runs a command at time `clock` and applies its changes. Returns the reply, and the changes as an
-    /// encoded [`Patch`].
+    /// Runs a command and applies its changes. `clock` is the current time in ticks of half a millisecond,
+    /// and also serves as the timestamp of the changes. Returns the reply, and the changes as an encoded
+    /// [`Patch`].
     fn run(&mut self, clock: u64, line: &str) -> (CollectionReply, Vec<u8>) {
         let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
         let env = CommandEnv {
@@ -129,6 +133,7 @@ impl Side {
     }
 }
 
+/// The IDs of the entries that `reply` lists.
 fn ids(reply: &CollectionReply) -> Vec<Vec<u8>> {
     let CollectionReply::Array(entries) = reply else { return Vec::new() };
     let id = |entry: &CollectionReply| match entry {
@@ -143,8 +148,11 @@ fn ids(reply: &CollectionReply) -> Vec<Vec<u8>> {
 
 proptest! {
     /// Two nodes act as the stream's primary, either in turn or, as during a partition, at the same time.
+    /// Each step picks a side, and a number that selects the action: add entries (0 to 3), read new entries
+    /// (4 to 7), acknowledge pending entries (8), acknowledge and delete them (9), or merge the two sides (10
+    /// and 11).
     #[test]
-    fn each_entry_reaches_the_group_and_none_is_lost(
+    fn every_entry_is_delivered_to_the_group_and_none_is_lost_in_a_partition(
         steps in prop::collection::vec((0usize..2, 0u8..12), 0..300), has_explicit_ids in any::<bool>()
     ) {
         let mut sides = [Side::new(0), Side::new(1)];
@@ -200,7 +208,8 @@ proptest! {
         let text = |id: &Vec<u8>| String::from_utf8(id.clone()).unwrap();
         let lost: Vec<String> = added.difference(&delivered).map(text).collect();
         prop_assert!(lost.is_empty(), "{lost:?} were never delivered");
-        // Every delivered and unacknowledged entry can be claimed.
+        // Every entry that was delivered but not acknowledged must still be pending, so that it can be
+        // claimed.
         let pending: BTreeSet<Vec<u8>> = ids(&sides[0].run(100_002, "xpending s g - + 999").0).into_iter().collect();
         let unacknowledged = delivered.difference(&acknowledged);
         let lost: Vec<String> = unacknowledged.filter(|id| !pending.contains(*id)).map(text).collect();
@@ -208,7 +217,7 @@ proptest! {
     }
 
     #[test]
-    fn each_entry_is_delivered_once_across_failovers_without_a_partition(
+    fn without_a_partition_each_entry_is_delivered_once_even_across_failovers(
         steps in prop::collection::vec((0usize..2, 0u8..8), 0..200)
     ) {
         let mut sides = [Side::new(0), Side::new(1)];
@@ -231,7 +240,9 @@ proptest! {
 
     /// Replicas that receive all changes converge, whatever the order in which the changes arrive.
     #[test]
-    fn the_order_of_rows_does_not_matter(steps in prop::collection::vec((0usize..2, 0u8..6), 0..200)) {
+    fn the_order_in_which_changes_arrive_does_not_matter(
+        steps in prop::collection::vec((0usize..2, 0u8..6), 0..200)
+    ) {
         let (mut sides, mut log) = ([Side::new(0), Side::new(1)], Vec::new());
         for (clock, (side, step)) in (1u64..).zip(steps) {
             let line = match step {
@@ -262,11 +273,13 @@ proptest! {
 }
 
 #[test]
-fn an_entry_that_arrives_after_later_entries_of_its_rank_is_delivered_once() {
+fn an_entry_that_arrives_after_newer_entries_from_the_same_primary_is_delivered_once() {
     for reads_before_merge in [true, false] {
         let mut side = Side::new(0);
         side.run(1, "xgroup|create s g 0 mkstream");
         side.run(2, "xadd * a b");
+        // The next `XADD` is stored only on another replica. Its outcome is unknown to the primary, which
+        // therefore changes its `writer_id`.
         let mut replica = Side { elements: side.elements.clone(), ..Side::new(0) };
         let CollectionReply::Bytes(late) = replica.run(3, "xadd * a b").0 else { panic!("no ID") };
         side.writer_id += 1;
@@ -305,10 +318,12 @@ fn a_stream_that_has_run_for_a_year_does_not_accumulate_tombstones() {
         let mut side = Side::new(0);
         side.run(1, "xgroup|create s g 0 mkstream");
         let mut rows_max = 0;
+        // Ten minutes are 1,200,000 clock ticks.
         for clock in (1..=STEPS).map(|step| step * 1_200_000) {
             side.run(clock, add);
             for id in ids(&side.run(clock + 1, "xreadgroup s g c 0 ack >").0) {
-                // The first entry stays pending forever.
+                // If `has_stuck_entry` is true, the first entry is never acknowledged, and stays pending
+                // forever.
                 if has_stuck_entry && clock == 1_200_000 {
                     continue;
                 }
@@ -321,6 +336,6 @@ fn a_stream_that_has_run_for_a_year_does_not_accumulate_tombstones() {
             rows_max = rows_max.max(side.elements.rows().count());
         }
         let bound = if add.contains('~') { 350 } else { 200 };
-        assert!(rows_max <= bound, "{add} {uses_xdel} {has_stuck_entry}: {rows_max} rows");
+        assert!(rows_max <= bound, "{add}, XDEL {uses_xdel}, stuck entry {has_stuck_entry}: {rows_max} rows");
     }
 }

@@ -14,12 +14,12 @@ const ENTRIES_PER_BLOCK: usize = 100;
 /// The default `LIMIT`: the maximum number of entries that one approximate trim (`~`) removes.
 const LIMIT_DEFAULT: usize = 100 * ENTRIES_PER_BLOCK;
 
-/// The entries to keep.
+/// The rule that determines which entries are kept.
 #[derive(Clone, Copy, Debug)]
 enum Strategy {
-    /// `MAXLEN`: this many of the newest entries.
+    /// `MAXLEN`: keep this many of the newest entries.
     MaxLen(usize),
-    /// `MINID`: the entries from this ID on.
+    /// `MINID`: keep the entries with this ID or a higher one.
     MinId(Id),
 }
 
@@ -31,7 +31,7 @@ pub(super) struct Trim {
     approximate_limit: Option<usize>,
 }
 
-/// The trim options of a command, during parsing.
+/// The trim options that have been parsed so far. [`Options::finish`] converts them to a [`Trim`].
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Options {
     strategy: Option<Strategy>,
@@ -85,7 +85,8 @@ impl Options {
         Ok(Some(rest))
     }
 
-    /// Validates the parsed options. `must_trim` is set for `XTRIM`, which requires `MAXLEN` or `MINID`.
+    /// Validates the parsed options. Returns `None` if they request no trimming. `must_trim` is true for
+    /// `XTRIM`, which requires `MAXLEN` or `MINID`.
     pub(super) fn finish(self, must_trim: bool) -> Result<Option<Trim>, CollectionError> {
         if self.strategy.is_none() && self.limit.is_some_and(|limit| limit > 0) {
             return Err(CollectionError::text(
@@ -141,7 +142,9 @@ fn first_block_len(added: u64, length: usize) -> usize {
     ENTRIES_PER_BLOCK - usize::try_from(removed).unwrap_or(0)
 }
 
-/// How many of `surplus` entries Redis would remove, given that it removes only whole blocks.
+/// The number of entries that an approximate trim removes in Redis, which removes only whole blocks.
+/// `surplus` is the most that the trim may remove. `added` and `length` have the same meaning as in
+/// [`first_block_len`].
 fn entries_in_whole_blocks(added: u64, length: usize, surplus: usize) -> usize {
     let first = first_block_len(added, length);
     match surplus.checked_sub(first) {

@@ -32,7 +32,8 @@ impl Keyspace {
         KeyWriteSet::new(elements, None, env)
     }
 
-    /// Runs the command called `name`.
+    /// Runs the command called `name`, and commits its changes. `args` are all of its arguments, including
+    /// the key names.
     pub(crate) fn run(&mut self, name: &[u8], args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
         self.clock += 1;
         match (find_multi_key(name), find(name), args) {

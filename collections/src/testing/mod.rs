@@ -1,4 +1,4 @@
-//! Test helpers for writing commands and replies as text.
+//! Helpers that let tests express commands and their expected replies as text.
 
 mod keys;
 
@@ -40,7 +40,8 @@ pub(crate) fn split_args(line: &str) -> Vec<&[u8]> {
     line.split_whitespace().map(|arg| arg.trim_matches('\'').as_bytes()).collect()
 }
 
-/// Formats a reply as text. Sets and maps are sorted.
+/// Formats a reply as text. The items of sets and maps are sorted, so that the text does not depend on their
+/// order.
 pub(crate) fn format_reply(result: Result<CollectionReply, CollectionError>) -> String {
     let texts = |items: Vec<CollectionReply>| {
         items.into_iter().map(|item| format_reply(Ok(item))).collect::<Vec<String>>()

@@ -1,9 +1,9 @@
 //! A key's elements with an overlay of uncommitted changes.
 //!
-//! The key's original elements are shared and copy-on-write, so applying the changes to them is expensive.
-//! The changes are therefore kept in a separate map, which suffices for lookups by ID, for counts and for
-//! most pops. A *merged* copy, with the changes applied, is built only when an operation needs the elements
-//! in order.
+//! The key's original elements are shared with other readers of the key, and are copied on write, so applying
+//! the changes to them is expensive. The changes are therefore kept in a separate map, which suffices for
+//! lookups by ID, for counts and for most pops. A *merged* copy, with the changes applied, is built only when
+//! an operation needs the elements in order.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use super::{End, UNCOMMITTED};
 pub(super) struct Overlay {
     /// The key's elements before any change.
     original: Elements,
-    /// The new state of each changed element ID; `None` if removed.
+    /// For each changed element, its ID and its new state, which is `None` if the element was removed.
     changed: BTreeMap<ElementId, Option<Element>>,
     /// The change in element count relative to `original`, for each kind.
     len_delta: [isize; ElementKind::COUNT],
@@ -25,8 +25,8 @@ pub(super) struct Overlay {
     /// For each end of a list or sorted set, how many consecutive `original` elements are known to have been
     /// removed there. The next pop skips them without checking them again.
     removed_from_end: BTreeMap<(ElementKind, End), usize>,
-    /// The outermost position that has been used at each end of a list, cached for pushes. A *position* is
-    /// the upper 64 bits of a list element's ID.
+    /// The outermost position that has been used at each end of a list. It is cached so that consecutive
+    /// pushes need not compute it again. A *position* is the upper 64 bits of a list element's ID.
     outermost_position: BTreeMap<End, Option<u64>>,
     /// `original` with the changes applied. It is built on first use, and kept up to date afterward.
     merged: OnceCell<Elements>,
@@ -64,7 +64,8 @@ impl Overlay {
         })
     }
 
-    /// The new state of each changed element ID.
+    /// Iterates over the ID and the new state of each changed element. The state is `None` if the element was
+    /// removed.
     pub(super) fn changed(&self) -> impl Iterator<Item = (ElementId, Option<&Element>)> {
         self.changed.iter().map(|(id, element)| (*id, element.as_ref()))
     }
@@ -73,7 +74,8 @@ impl Overlay {
         self.changed.get(&id).map_or_else(|| self.original.get(id), Option::as_ref)
     }
 
-    /// Sets or removes the element with ID `id`. `existed` is whether it existed before.
+    /// Sets the element with ID `id`, or removes it if `element` is `None`. `existed` must say whether the
+    /// element existed before this call.
     pub(super) fn put(&mut self, id: ElementId, element: Option<Element>, existed: bool) {
         if let Some(len_delta) = self.len_delta.get_mut(id.kind as usize) {
             *len_delta += isize::from(element.is_some()) - isize::from(existed);
@@ -102,6 +104,7 @@ impl Overlay {
 
     /// The collection's kind, or `None` if it is empty.
     pub(super) fn kind(&self) -> Option<ElementKind> {
+        // `original` may be a partial copy of a large collection. The elements that it omits count too.
         let has_any = |kind: &ElementKind| self.len(*kind) > 0 || self.original.has_omitted(*kind);
         ElementKind::TYPES.into_iter().find(has_any)
     }
@@ -125,9 +128,9 @@ impl Overlay {
         nth(&self.original, kind, end, *removed_from_end)
     }
 
-    /// The trim watermark that can record the removal of the list element `removed`, as the watermark's
-    /// element ID and the position up to which it trims. Returns `None` if the removal needs a tombstone
-    /// instead. See [`Elements::list_watermark_after_pop`].
+    /// Finds a trim watermark that can record the removal of the list element `removed`. Returns the
+    /// watermark's element ID, and the position up to which the watermark trims. Returns `None` if the
+    /// removal needs a tombstone instead. See [`Elements::list_watermark_after_pop`].
     pub(super) fn trim_watermark_for(&self, removed: ElementId) -> Option<(ElementId, u64)> {
         let is_right = removed.halves().0 >= LIST_MIDDLE;
         let side = self.sides.get(usize::from(is_right))?;
@@ -137,7 +140,8 @@ impl Overlay {
         )
     }
 
-    /// A cached [`Elements::outermost_position`].
+    /// The outermost position that has been used at `end` of a list. The first call computes it with
+    /// [`Elements::outermost_position`], and later calls return the cached value.
     pub(super) fn outermost_position(&mut self, end: End, actor: u64) -> Option<u64> {
         if let Some(outermost_position) = self.outermost_position.get(&end) {
             return *outermost_position;
@@ -148,7 +152,8 @@ impl Overlay {
     }
 
     /// The element of `kind` at `index` in `original`. Returns `None` if that element has been removed, or if
-    /// [`Overlay::has_only_unmerged_removals`] is false.
+    /// the caller should use [`Overlay::all`] instead, because elements have been added or replaced or
+    /// because the `merged` copy already exists.
     pub(super) fn unchanged_original_element(&self, kind: ElementKind, index: usize) -> Option<&Element> {
         let element = self.original.nth(kind, index).filter(|_| self.has_only_unmerged_removals())?;
         (!self.changed.contains_key(&element.id)).then_some(element)

@@ -1,5 +1,5 @@
 //! Tests that a list behaves like a `Vec`, whichever nodes write to it, and that it is stored in few rows.
-//! Here, each element, tombstone and trim watermark counts as one row.
+//! These tests count each element, each tombstone and each trim watermark as one row.
 
 use std::collections::BTreeSet;
 
@@ -97,7 +97,8 @@ proptest! {
 
 proptest! {
     /// Two nodes act as a list's primary, either in turn or, as during a network partition, at the same time.
-    /// `sides` holds each node's copy of the list.
+    /// `sides` holds each node's copy of the list. Each step picks a node, an end of the list, and a number
+    /// that selects the action: push (0 to 2), pop (3 to 5), or merge the two copies (6).
     #[test]
     fn a_pushed_element_remains_until_it_is_popped(
         steps in prop::collection::vec((0usize..2, 0u8..7, any::<bool>()), 0..200), ms_per_command in 0u64..3
@@ -175,14 +176,16 @@ fn a_queue_that_has_run_for_a_year_does_not_accumulate_tombstones() {
                 list.remove_by_id(id);
             }
             commit(list, &mut elements, number + 1);
-            assert!(elements.rows().count() <= 12, "{push:?} {pop:?} {number}");
+            assert!(elements.rows().count() <= 12, "push {push:?}, pop {pop:?}, command {number}");
         }
     }
 }
 
+/// When there is no room for a new ID between two neighbors, an insert *relabels* the nearby elements: it
+/// rewrites them with new IDs.
 #[test]
 fn repeated_inserts_at_one_position_relabel_few_elements() {
-    for (name, actor, step) in [("before", 1, 1), ("after", u64::MAX, 0), ("between", 1 << 40, 2)] {
+    for (name, actor, step) in [("after", 1, 1), ("before", u64::MAX, 0), ("alternating", 1 << 40, 2)] {
         let (mut elements, mut rows, mut index) = (Elements::default(), 0, 50);
         let mut list = write_set(Elements::default(), 1_000, actor);
         (0..100).for_each(|_| list.push(End::Right, b"old"));
@@ -194,8 +197,8 @@ fn repeated_inserts_at_one_position_relabel_few_elements() {
             list.insert(index, &value);
             model.insert(index, value);
             rows += commit(list, &mut elements, 2 + u64::from(number));
-            // Each insert goes after the previous one (`step` is 1), before it (0), or alternately before and
-            // after it (2).
+            // The next element is inserted after this one if `step` is 1, before it if `step` is 0, and
+            // alternately before and after it if `step` is 2.
             index += if step == 2 { (number % 2) as usize } else { step };
         }
         assert_eq!(values(&write_set(elements, 0, 0)), model, "{name}");

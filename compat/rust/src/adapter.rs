@@ -9,14 +9,14 @@ pub enum Reply {
     Nil,
     /// An integer, or a boolean as 0 or 1.
     Int(i64),
-    /// A status or a string.
+    /// A simple string, such as `OK`, or a bulk string.
     Text(Vec<u8>),
     /// A list of replies.
     List(Vec<Reply>),
 }
 
 impl Reply {
-    /// The reply `+OK`, as text.
+    /// The status reply `OK`.
     pub fn ok() -> Reply {
         Reply::Text(b"OK".to_vec())
     }
@@ -71,7 +71,8 @@ pub trait Adapter: Sized {
     const CLUSTER: bool;
     /// Whether all keys in a pipeline must be in the same slot.
     const PIPELINE_NEEDS_ONE_SLOT: bool = false;
-    /// Whether a pipeline with a failing command still returns the replies to the other commands.
+    /// Whether a pipeline returns a separate result for each command even if one command fails. If this is
+    /// false, the whole pipeline returns only that command's error.
     const PIPELINE_REPORTS_EACH_ERROR: bool = true;
 
     /// Connects to `address`, and selects the database `db`.
@@ -96,10 +97,10 @@ pub trait Adapter: Sized {
     async fn call(&mut self, args: &[&[u8]]) -> ReplyResult;
     /// Sends the commands as one pipeline, and returns their replies.
     async fn pipeline(&mut self, commands: Vec<Vec<String>>) -> Result<Vec<ReplyResult>, String>;
-    /// Returns the keys of a full SCAN. A cluster client scans every node.
+    /// Runs SCAN to completion, and returns the keys that match `pattern`. A cluster client scans every node.
     async fn scan(&mut self, pattern: &str) -> Result<Vec<String>, String>;
-    /// Sends a raw command to the node that the client was given to connect to (`Job::entry`), even if a
-    /// cluster client would route the command elsewhere.
+    /// Sends a raw command to the entry node, which is the node to which the client first connected
+    /// (`Job::entry`). It does so even if a cluster client would normally route the command elsewhere.
     async fn call_entry(&mut self, args: &[&str]) -> ReplyResult;
     /// Closes the client.
     async fn close(self) {}

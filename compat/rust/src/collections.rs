@@ -24,19 +24,19 @@ fn keys(job: &Job) -> [String; 7] {
     ["hash", "set", "set2", "zset", "zset2", "list", "list2"].map(|name| job.key("collections", name))
 }
 
+/// Converts a client library's error to its message.
 fn text(error: impl ToString) -> String {
     error.to_string()
 }
 
-/// Fails unless the reply equals `expected`. The type of `expected` determines the type to which the client
-/// library converts the reply.
+/// Fails unless the reply equals `expected`. The client library converts the reply to the type of `expected`.
 fn expect_eq<T: Debug + PartialEq, E: ToString>(reply: Result<T, E>, expected: T, label: &str) -> CaseResult {
     let reply = reply.map_err(|error| format!("{label}: {}", error.to_string()))?;
     if reply == expected { Ok(()) } else { Err(format!("{label}: expected {expected:?}, got {reply:?}")) }
 }
 
 /// Fails unless the reply is a WRONGTYPE error.
-fn wrong_type<E: ToString>(reply: Result<Option<i32>, E>) -> CaseResult {
+fn expect_wrong_type<E: ToString>(reply: Result<Option<i32>, E>) -> CaseResult {
     match reply.map_err(text) {
         Err(error) if error.contains("WRONGTYPE") => Ok(()),
         other => Err(format!("expected a WRONGTYPE error, got {other:?}")),
@@ -121,7 +121,7 @@ macro_rules! redis_rs {
             expect_eq(c.key_type(list) $($wait)*, ValueType::List, "TYPE")?;
             expect_eq(c.expire(hash, 100) $($wait)*, true, "EXPIRE")?;
             expect_eq(c.ttl(hash) $($wait)*.map(|ttl: i32| (98..=100).contains(&ttl)), true, "TTL")?;
-            wrong_type(c.get(hash) $($wait)*)?;
+            expect_wrong_type(c.get(hash) $($wait)*)?;
             expect_eq(c.rpop(list, None) $($wait)*, 5, "RPOP of the last element")?;
             expect_eq(c.exists(list) $($wait)*, false, "EXISTS of an emptied list")?;
             expect_eq(c.del(&all) $($wait)*, 6, "DEL")
@@ -195,7 +195,7 @@ pub async fn fred(c: &Client, job: &Job) -> CaseResult {
     }
     expect_eq(c.expire(hash, 100, None).await, true, "EXPIRE")?;
     expect_eq(c.ttl(hash).await.map(|ttl: i32| (98..=100).contains(&ttl)), true, "TTL")?;
-    wrong_type(c.get(hash).await)?;
+    expect_wrong_type(c.get(hash).await)?;
     expect_eq(c.rpop(list, None).await, 5, "RPOP of the last element")?;
     expect_eq(c.exists(list).await, false, "EXISTS of an emptied list")?;
     expect_eq(c.del(all.to_vec()).await, 6, "DEL")

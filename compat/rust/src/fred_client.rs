@@ -18,7 +18,7 @@ use crate::job::{Job, split};
 const TIMEOUT: Duration = Duration::from_secs(30);
 const SCAN_COUNT: u32 = 1000;
 
-/// A connected client. The const parameters select the mode: see the aliases below.
+/// A connected client. The const parameters select one of three modes: [`Resp2`], [`Resp3`] or [`Cluster`].
 pub struct Fred<const CLUSTER: bool, const RESP3: bool> {
     client: Client,
     /// The address of the node that `call_entry` sends its commands to.
@@ -148,13 +148,15 @@ where
     Ok(found)
 }
 
-/// Splits `args` into the command and the arguments that fred's `custom` method takes to send a raw command.
+/// Splits `args` into a command and its arguments, in the form required by fred's `custom` method, which
+/// sends a raw command.
 fn custom(args: &[&[u8]]) -> (CustomCommand, Vec<Value>) {
     let name = String::from_utf8_lossy(args[0]).into_owned();
     let arguments = args[1..].iter().map(|arg| Value::Bytes(arg.to_vec().into())).collect();
     (CustomCommand::new(name, ClusterHash::FirstKey, false), arguments)
 }
 
+/// Converts `expiry` to fred's corresponding type.
 fn expiration(expiry: Expiry) -> Expiration {
     let signed = |n: u64| i64::try_from(n).expect("the expiry overflows i64");
     match expiry {
@@ -180,6 +182,7 @@ fn to_reply(value: Result<Value, Error>) -> ReplyResult {
     })
 }
 
+/// Converts an error to its message.
 fn text(error: Error) -> String {
     error.to_string()
 }

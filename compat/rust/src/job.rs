@@ -9,7 +9,7 @@ const DETAIL_CHARS_MAX: usize = 500;
 pub struct Job {
     /// The client's name in `compat/harness/matrix.py`.
     pub client: String,
-    /// The address of the node to connect to, as `host:port`.
+    /// The address of the entry node, which is the node to connect to first, as `host:port`.
     pub entry: String,
     /// The addresses of all nodes, as `host:port`.
     pub nodes: Vec<String>,
@@ -54,7 +54,7 @@ impl Job {
         format!("{{{}:{case}}}:{name}", self.prefix)
     }
 
-    /// Like `key`, but without a hash tag, so the keys are spread over the slots.
+    /// Builds a key name like [`Job::key`], but without a hash tag, so the keys are spread over many slots.
     pub fn spread(&self, case: &str, name: impl std::fmt::Display) -> String {
         format!("{}:{case}:{name}", self.prefix)
     }

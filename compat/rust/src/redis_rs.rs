@@ -260,11 +260,13 @@ fn cluster_client(address: &str) -> Result<ClusterClient, String> {
     builder.connection_timeout(TIMEOUT).response_timeout(TIMEOUT).build().map_err(text)
 }
 
+/// Returns the routing instruction that makes a cluster client send a command to the node at `address`.
 fn route_to(address: &str) -> RoutingInfo {
     let (host, port) = split(address);
     RoutingInfo::SingleNode(SingleNodeRoutingInfo::ByAddress { host: host.to_owned(), port })
 }
 
+/// Builds the SCAN command that requests the page of keys at `cursor`.
 fn scan_page(cursor: &str, pattern: &str) -> Cmd {
     command(&bytes(&["SCAN", cursor, "MATCH", pattern, "COUNT", "1000"]))
 }
@@ -282,6 +284,7 @@ fn take_page(reply: Reply, found: &mut Vec<String>) -> Result<String, String> {
     Ok(String::from_utf8_lossy(cursor).into_owned())
 }
 
+/// Builds a raw command from its name and arguments.
 fn command(args: &[&[u8]]) -> Cmd {
     let mut command = Cmd::new();
     for arg in args {
@@ -304,7 +307,7 @@ fn bytes<'a>(args: &[&'a str]) -> Vec<&'a [u8]> {
     args.iter().map(|arg| arg.as_bytes()).collect()
 }
 
-/// Converts `options` to the corresponding type of redis-rs.
+/// Converts `options` to the type that redis-rs uses for the options of SET.
 fn native(options: SetOptions) -> redis::SetOptions {
     let mut native = redis::SetOptions::default().get(options.get);
     if let Some(condition) = options.condition {
@@ -345,6 +348,7 @@ fn to_reply(value: Value) -> ReplyResult {
     })
 }
 
+/// Converts an error to its message.
 fn text(error: RedisError) -> String {
     error.to_string()
 }

@@ -28,15 +28,16 @@ const UNCOUNTED_BYTES_MAX: usize = 10 << 20;
 const PAUSES_MAX: usize = 12;
 /// A script is stopped after it has called this many commands.
 const CALLS_MAX: usize = 200;
-/// Maximum number of pauses allowed for freeing the heap of a stopped script.
+/// A script that has been stopped keeps pausing while its heap is being freed. It must end within this many
+/// further pauses.
 const PAUSES_AFTER_STOP_MAX: usize = 200;
 /// Maximum CPU time of one step. Without the fuzzer's instrumentation, a step takes about a millisecond.
 const STEP_TIME_MAX: Duration = Duration::from_millis(250);
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let Some((mode, input)) = input.split_first() else { return };
-    // The lowest two bits of `mode` select how the program is generated. The next three select whether it
-    // runs as a function, as a library or as a script.
+    // The lowest two bits of `mode` select how the program is generated. The next three bits select whether
+    // the program runs as a function, as a library or as a script.
     let text = if mode & 3 == 0 { program::from_tokens(input) } else { program::from_grammar(input) };
     let code = match mode >> 2 & 7 {
         0 => ScriptCode::Function {
@@ -65,6 +66,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
         println!("=> {:.200}", format!("{result:?}"));
     }
 
+    // Check that the program has not corrupted the interpreter: a further script must give the usual result.
     if let Some(interpreter) = interpreter {
         let next = ScriptCall::new(ScriptCode::Script(ScriptSource::new(
             *b"return cjson.encode({#KEYS, ('a'):rep(2), #_G, #string})",
@@ -105,7 +107,7 @@ fn run_to_completion(interpreter: Interpreter, call: ScriptCall) -> ScriptOutput
 }
 
 /// Makes up a reply to a command from its arguments, `args`. The reply's type varies with the number of
-/// arguments and with `calls`, the number of commands so far.
+/// arguments and with `calls`, the number of commands that the script has called so far.
 fn reply(args: Vec<Vec<u8>>, calls: usize) -> Reply {
     let kind = args.len() + calls;
     let mut items = args.into_iter().map(Reply::Bulk);
@@ -130,8 +132,8 @@ fn cpu_time() -> Duration {
 static USED_BYTES: AtomicUsize = AtomicUsize::new(0);
 static PEAK_BYTES: AtomicUsize = AtomicUsize::new(0);
 
-/// Counts allocated bytes, including those of the Lua heap. It also overwrites (*poisons*) freed memory, so
-/// that a use after free reads garbage and is likely to crash.
+/// An allocator that counts the allocated bytes, including those of the Lua heap. It also overwrites
+/// (*poisons*) freed memory, so that a use after free reads garbage and is likely to crash.
 struct CountingAllocator;
 
 #[global_allocator]
@@ -142,6 +144,8 @@ static ALLOCATOR: CountingAllocator = CountingAllocator;
 /// time.
 const POISONED_BYTES_MAX: usize = 4096;
 
+/// Updates [`USED_BYTES`] and [`PEAK_BYTES`] after `added` bytes were allocated and `removed` bytes were
+/// freed.
 fn count(added: usize, removed: usize) {
     let delta = added.wrapping_sub(removed);
     PEAK_BYTES.fetch_max(USED_BYTES.fetch_add(delta, Relaxed).wrapping_add(delta), Relaxed);

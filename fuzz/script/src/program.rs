@@ -1,9 +1,10 @@
 //! Turns the fuzzer's bytes into Lua source, in one of two ways. [`from_grammar`] follows a grammar, so its
 //! programs always compile. [`from_tokens`] maps each byte to a token or character, so its programs rarely
-//! do.
+//! compile.
 
-/// A call of every library function. Here and in the lists below, `$` and a capital letter is a placeholder
-/// (a nonterminal of the grammar). [`Generator::nonterminal`] shows what each letter stands for.
+/// Templates for calls to the functions of Lua's and Redis's libraries. Here and in the lists below, a `$`
+/// followed by a capital letter is a placeholder (a nonterminal of the grammar). [`Generator::nonterminal`]
+/// shows what each letter stands for.
 #[rustfmt::skip]
 const CALLS: &[&str] = &[
     "assert($E, $S)", "collectgarbage($S)", "error($E, $N)", "getmetatable($E)", "ipairs($T)($T, $N)", "load($F)",
@@ -99,9 +100,9 @@ const FUNCTIONS: &[&str] =
 const ARGUMENTS: &[&str] = &["$E", "$E, $A", "$N, $A", "$S, $A", "...", "$C", "unpack($T)"];
 const BLOCKS: &[&str] = &["$X", "$X $B"];
 
-/// The start of every program from the grammar. It declares the variables that the lists above use, and
-/// helper functions with which a few bytes of fuzzer input can build huge tables, long argument lists and
-/// deeply nested calls. [`from_grammar`] replaces `FIFTY` with fifty arguments.
+/// The start of every program that [`from_grammar`] generates. It declares the variables that the lists above
+/// use, and helper functions with which a few bytes of fuzzer input can build huge tables, long argument
+/// lists and deeply nested calls. [`from_grammar`] replaces `FIFTY` with fifty arguments.
 const PRELUDE: &str = "local a, b, n, s, t = 1, 'b', 2, 'hello (world)', {3, 1, 2}
 local function f(...) return ... end
 local co = coroutine.create(function(...) while true do coroutine.yield(...) end end)
@@ -114,7 +115,8 @@ local function spread(count, f, ...) if count < 1 then return f(...) end return 
 local function nest(depth, f) if depth < 1 then return f() end return select(2, pcall(nest, depth - 1, f)) end
 ";
 
-/// At this nesting depth and deeper, a nonterminal takes its first alternative, which ends the recursion.
+/// At this nesting depth and deeper, a nonterminal always expands to its simplest alternative, so that the
+/// recursion ends.
 const DEPTH_MAX: usize = 12;
 
 /// A program in which each byte of `input` selects an alternative of the grammar.
@@ -152,11 +154,11 @@ impl Generator<'_> {
     }
 
     fn nonterminal(&mut self, name: char, depth: usize) {
-        // Whether the expansion must come to an end, by taking the simplest alternative.
-        let is_last = depth >= DEPTH_MAX || self.input.is_empty();
+        // Whether the recursion must end here. If so, the first alternative is taken, which is the simplest.
+        let must_end = depth >= DEPTH_MAX || self.input.is_empty();
         let alternatives = match name {
             'D' | 'Q' | 'L' => return self.terminal(name),
-            'X' if is_last => &["a = a"],
+            'X' if must_end => &["a = a"],
             'A' => ARGUMENTS,
             'B' => BLOCKS,
             'C' => CALLS,
@@ -171,7 +173,7 @@ impl Generator<'_> {
             'X' => STATEMENTS,
             _ => unreachable!("the grammar has no ${name}"),
         };
-        let alternative = if is_last { alternatives[0] } else { self.choose(alternatives) };
+        let alternative = if must_end { alternatives[0] } else { self.choose(alternatives) };
         self.expand(alternative, depth + 1);
     }
 
@@ -190,6 +192,8 @@ impl Generator<'_> {
     }
 }
 
+/// The name of the function that the template `call` calls. If the template does not start with a name, this
+/// is `f`, a function of the [`PRELUDE`].
 fn function_name(call: &str) -> &str {
     call.split('(').next().filter(|name| !name.is_empty()).unwrap_or("f")
 }

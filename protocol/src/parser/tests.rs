@@ -42,7 +42,7 @@ fn long_binary_arguments_are_parsed_unchanged() {
 }
 
 #[test]
-fn inline_commands_end_at_a_line_feed_with_or_without_carriage_return() {
+fn inline_commands_end_at_a_line_feed_with_or_without_a_carriage_return() {
     assert_eq!(request(b"PING\r\nX"), (vec![b"PING".to_vec()], 6));
     assert_eq!(request(b"SET k \"a b\"\n"), (vec![b"SET".to_vec(), b"k".to_vec(), b"a b".to_vec()], 12));
     assert_eq!(parse(b"PING"), Ok(Parsed::Incomplete { missing_bytes: 1 }));
@@ -58,7 +58,7 @@ fn blank_lines_and_empty_arrays_are_empty_requests() {
 }
 
 #[test]
-fn an_incomplete_argument_reports_the_missing_bytes() {
+fn the_parser_reports_how_many_bytes_of_an_incomplete_argument_are_missing() {
     let mut parser = Parser::new();
     let header = b"*2\r\n$3\r\nGET\r\n$67108864\r\nab";
     assert_eq!(parser.parse(header, &Limits::DEFAULT), Ok(Parsed::Incomplete { missing_bytes: 67_108_864 }));
@@ -103,7 +103,7 @@ fn one_parser_handles_consecutive_requests() {
 }
 
 #[test]
-fn error_messages_match_redis() {
+fn error_messages_match_those_of_redis() {
     for (bytes, text) in [
         (&b"*x\r\n"[..], "invalid multibulk length"),
         (b"*3000000000\r\n", "invalid multibulk length"),
@@ -136,7 +136,7 @@ fn an_http_request_is_detected_before_its_body_is_read() {
 }
 
 #[test]
-fn unterminated_lines_are_rejected_at_64_kib() {
+fn unterminated_lines_longer_than_64_kib_are_rejected() {
     let endless = |start: &[u8]| [start, &vec![b'1'; 64 << 10]].concat();
     assert_eq!(error(&endless(b"*")), "ERR Protocol error: too big mbulk count string");
     assert_eq!(error(&endless(b"*1\r\n$")), "ERR Protocol error: too big bulk count string");
@@ -146,13 +146,13 @@ fn unterminated_lines_are_rejected_at_64_kib() {
 
 #[test]
 fn unauthenticated_clients_have_lower_limits() {
-    let error =
+    let parse =
         |bytes: &[u8]| Parser::new().parse(bytes, &Limits::UNAUTHENTICATED).map_err(|e| e.to_string());
-    assert_eq!(error(b"*11\r\n"), Err("ERR Protocol error: unauthenticated multibulk length".to_owned()));
-    assert_eq!(error(b"*10\r\n"), Ok(Parsed::Incomplete { missing_bytes: 1 }));
-    assert_eq!(error(b"*1\r\n$16385\r\n"), Err("ERR Protocol error: unauthenticated bulk length".to_owned()));
-    assert_eq!(error(b"*1\r\n$16384\r\n"), Ok(Parsed::Incomplete { missing_bytes: 16_386 }));
-    assert_eq!(error(b"*2147483648\r\n"), Err("ERR Protocol error: invalid multibulk length".to_owned()));
+    assert_eq!(parse(b"*11\r\n"), Err("ERR Protocol error: unauthenticated multibulk length".to_owned()));
+    assert_eq!(parse(b"*10\r\n"), Ok(Parsed::Incomplete { missing_bytes: 1 }));
+    assert_eq!(parse(b"*1\r\n$16385\r\n"), Err("ERR Protocol error: unauthenticated bulk length".to_owned()));
+    assert_eq!(parse(b"*1\r\n$16384\r\n"), Ok(Parsed::Incomplete { missing_bytes: 16_386 }));
+    assert_eq!(parse(b"*2147483648\r\n"), Err("ERR Protocol error: invalid multibulk length".to_owned()));
 }
 
 #[test]

@@ -19,8 +19,8 @@ const DEPTH_MAX: i64 = 2000;
 pub(crate) struct Settings {
     /// Whether sparse arrays are encoded as objects. Otherwise, encoding a sparse array fails.
     encodes_sparse_as_object: bool,
-    /// An array is sparse if its largest index exceeds its number of items times this ratio. 0 disables the
-    /// check.
+    /// An array is sparse if its largest index is greater than this ratio multiplied by the number of its
+    /// items. If the ratio is 0, no array counts as sparse.
     sparse_ratio: i64,
     /// An array whose largest index is at most this number never counts as sparse.
     never_sparse_length_max: i64,
@@ -168,7 +168,8 @@ fn expect_args_at_most(args: &Arguments<'_>, count: usize) -> Result<(), NativeE
     if args.len() <= count { Ok(()) } else { Err(args.bad_argument(count + 1, "found too many arguments")) }
 }
 
-/// Updates an integer setting if its argument is present. Returns the current value.
+/// If the script has passed an argument at `position`, checks that it is between `low` and `high`, and stores
+/// it in `setting`. Returns the resulting value of `setting`.
 fn integer_setting(
     args: &Arguments<'_>,
     position: usize,
@@ -195,7 +196,7 @@ fn boolean_setting(args: &Arguments<'_>, position: usize, setting: &mut bool) ->
     Ok(Value::Boolean(*setting))
 }
 
-/// The index in `options` of the string argument at `position`.
+/// Looks up the string argument at `position` in `options`, and returns its index there.
 fn option(args: &Arguments<'_>, position: usize, options: &[&str]) -> Result<usize, NativeError> {
     let text = args.text(position)?;
     let found = options.iter().position(|option| option.as_bytes() == &*text.as_bytes());
@@ -204,7 +205,8 @@ fn option(args: &Arguments<'_>, position: usize, options: &[&str]) -> Result<usi
     })
 }
 
-/// `cjson.encode_invalid_numbers`: updates the setting if an argument is present, and returns its value.
+/// `cjson.encode_invalid_numbers`: updates the setting if an argument is present, and returns the setting's
+/// value.
 fn encode_invalid_numbers(args: &Arguments<'_>, settings: &mut Settings) -> Result<Vec<Value>, NativeError> {
     expect_args_at_most(args, 1)?;
     settings.encode_invalid_numbers = match args.get(1) {

@@ -11,8 +11,8 @@ use crate::number;
 /// At most this many bytes are parsed as one number, which bounds the parsing time.
 const NUMBER_BYTES_MAX: usize = 64 << 10;
 /// The error text for a failure of [`Work`] (which counts the script's CPU time) or [`Buffer`] (which counts
-/// its memory). They fail only if the script was killed or has run out of memory. Either ends the script, so
-/// it never sees this text.
+/// its memory). They fail only if the script was killed or has run out of memory. In both cases the script
+/// ends, so it can never catch an error with this text.
 const STOPPED: &str = "the script was stopped";
 
 pub(super) fn read(lua: &Lua, text: &[u8], settings: &Settings) -> Result<Value, NativeError> {
@@ -96,7 +96,8 @@ impl<'a> Reader<'a> {
             b',' => Token::Comma,
             b':' => Token::Colon,
             0 => return (Token::End, offset),
-            // An error inside a string is reported at its own offset, not at the start of the string.
+            // An error inside a string is reported at the offset of the invalid byte, not at the start of the
+            // string.
             b'"' => {
                 return self
                     .string_token()
@@ -271,6 +272,7 @@ impl<'a> Reader<'a> {
         Ok(Value::Table(table))
     }
 
+    /// Enters an object or array. Fails if that exceeds the maximum nesting depth.
     fn descend(&mut self) -> Result<(), NativeError> {
         self.depth += 1;
         if self.depth > self.settings.decode_depth_max.min(DEPTH_MAX) {

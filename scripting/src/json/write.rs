@@ -56,8 +56,8 @@ impl Writer<'_> {
     }
 
     /// The length of `table` as a JSON array, which is its largest index. Returns `None` if the table must be
-    /// encoded as an object: it has a key that is not a positive integer, or it is too sparse and the
-    /// settings convert sparse arrays to objects.
+    /// encoded as an object. That is the case if it has a key that is not a positive integer, or if it is a
+    /// sparse array and `encodes_sparse_as_object` is set.
     fn array_length(&mut self, table: &Table) -> Result<Option<i64>, NativeError> {
         let (mut largest, mut items) = (0, 0_i64);
         for pair in table.pairs::<Value, Value>() {
@@ -74,14 +74,12 @@ impl Writer<'_> {
             largest = largest.max(index);
             items += 1;
         }
-        let Settings {
-            sparse_ratio,
-            never_sparse_length_max: sparse_safe,
-            encodes_sparse_as_object: converts_sparse,
-            ..
-        } = *self.settings;
-        if sparse_ratio > 0 && largest > items.saturating_mul(sparse_ratio) && largest > sparse_safe {
-            if !converts_sparse {
+        let Settings { sparse_ratio, never_sparse_length_max, encodes_sparse_as_object, .. } = *self.settings;
+        if sparse_ratio > 0
+            && largest > items.saturating_mul(sparse_ratio)
+            && largest > never_sparse_length_max
+        {
+            if !encodes_sparse_as_object {
                 return Err(serialize_error(&Value::Table(table.clone()), "excessively sparse array"));
             }
             return Ok(None);

@@ -43,9 +43,9 @@ end
 
 ---------------------------------------------------------------------------------------------------- basic functions
 
--- The list omits all functions that access files. It also omits `getfenv`, `setfenv` and `newproxy`, with
--- which a script could affect other users' scripts (CVE-2025-46818) or manipulate the garbage collector
--- (CVE-2024-46981).
+-- The following list of Lua's basic functions omits all those that access files. It also omits `getfenv`,
+-- `setfenv` and `newproxy`, with which a script could affect other users' scripts (CVE-2025-46818) or
+-- manipulate the garbage collector (CVE-2024-46981).
 for _, name in ipairs({
   "_VERSION", "assert", "error", "getmetatable", "ipairs", "next", "pairs", "rawequal", "rawget", "rawset", "select",
   "setmetatable", "tonumber", "tostring", "type", "unpack", "xpcall",
@@ -62,15 +62,16 @@ local function check_argument_type(kind, value, position, name)
   end
 end
 
--- This replacement does nothing and always reports zero. A script may be retried on another node, so its
--- behavior must not depend on how much memory the interpreter uses.
+-- This replacement for Lua's `collectgarbage` does nothing and always reports zero. A script may be retried
+-- on another node, so its behavior must not depend on how much memory the interpreter uses.
 function globals.collectgarbage()
   return 0
 end
 
 globals.gcinfo = globals.collectgarbage
 
--- As in Redis, `pcall` returns the message of an error table instead of the table.
+-- If `raised` is an error table (`{err = message}`), returns its message, which is what `pcall` returns in
+-- Redis. Returns any other value unchanged.
 local function message_or_value(raised)
   if type(raised) == "table" then
     local text = raised.err
@@ -94,8 +95,8 @@ end
 
 local compile = host.compile
 
--- `compile` gives the code the same chunk name as the running script. Only code with that name counts as
--- script code when an error is reported with its line number.
+-- `compile` gives the code the same chunk name (the source name in error messages) as the running script,
+-- because an error is reported with a line number only from code that has this name.
 function globals.loadstring(text)
   if type(text) ~= "number" then
     check_argument_type("string", text, 1, "loadstring")
@@ -152,7 +153,8 @@ globals.server = globals.redis
 
 -------------------------------------------------------------------------------------------------- function libraries
 
--- While a library is being loaded, the functions that it has registered so far. At all other times, nil.
+-- While a library is being loaded, this is a table of the functions that the library has registered so far,
+-- by name. At all other times, it is nil.
 local registered
 
 -- Parses the table in `redis.register_function{function_name = ..., callback = ...}`. Its keys are
@@ -213,6 +215,7 @@ local function register(...)
   end
   name = tostring(name)
   if name == "" or strings.find(name, "[^%w_]") then
+    -- Redis's message also says "Library names", although the name is that of a function.
     fail("Library names can only contain letters, numbers, or underscores(_) and must be at least one character long")
   elseif registered[name] then
     fail("Function already exists in the library")
@@ -235,7 +238,7 @@ freeze(globals)
 
 ------------------------------------------------------------------------------------------------------------- running
 
--- The error handler: adds the source location to an error.
+-- The error handler for `xpcall`. Converts an error to an error table that includes the source location.
 local function add_location(raised)
   local source, line = host.location()
   if type(raised) ~= "table" then
@@ -244,7 +247,8 @@ local function add_location(raised)
   return { err = raised.err, source = source or raised.source, line = line or raised.line }
 end
 
--- Clears the state of the previous script, which may have been stopped at any point.
+-- Clears the state of the previous script, which may have been stopped at any point, and sets `KEYS` and
+-- `ARGV` for the next script.
 local function reset(keys, arguments)
   library_metatable.__index, registered = globals, nil
   overwrite(globals, "KEYS", keys)

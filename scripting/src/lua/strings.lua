@@ -5,8 +5,9 @@
 -- same results. The code that calls back into the script, such as `gsub` with a replacement function, is
 -- written in Lua here, so that the script's errors propagate unchanged.
 --
--- `search` returns the first and the last position of the next match (`first` and `last` below), followed by
--- its captures. It returns nothing if there is no match.
+-- `host` holds the functions written in Rust (`src/host.rs`). `host.search` returns the first and the last
+-- position of the next match (`first` and `last` below), followed by the match's captures. It returns nothing
+-- if there is no match. The *subject* is the string that is searched.
 
 local host = ...
 
@@ -16,7 +17,8 @@ local raise, search, substitute = host.raise, host.search, host.gsub
 
 string.find, string.match, string.rep = host.find, host.match, host.rep
 
--- Converts `value`, the argument at `position` of the function `name`, to a string, or raises an error.
+-- Returns `value` as a string, or raises an error if it is neither a string nor a number. The error message
+-- refers to `value` as argument number `position` of the function `name`.
 local function string_argument(name, position, value)
   if type(value) == "string" then
     return value
@@ -26,7 +28,8 @@ local function string_argument(name, position, value)
   raise("bad argument #" .. position .. " to '" .. name .. "' (string expected, got " .. type(value) .. ")")
 end
 
--- The captures of a match, or the whole match if there are none.
+-- Given the results of `search`, returns the captures, or the whole match if the pattern has no captures.
+-- Returns nil if there was no match.
 local function captures_of(subject, first, last, ...)
   if not first then
     return nil

@@ -116,7 +116,7 @@ fn lua_values_convert_to_replies() {
 }
 
 #[test]
-fn a_cyclic_table_gives_a_reply_of_bounded_depth() {
+fn a_cyclic_table_converts_to_a_reply_of_bounded_depth() {
     let mut reply = eval("local a = {} local b = {a} a[1] = b return a").unwrap();
     let mut depth = 0;
     while let Reply::Array(mut items) = reply {
@@ -135,7 +135,7 @@ fn an_oversized_reply_is_rejected() {
 }
 
 #[test]
-fn acl_checks_are_delegated_to_the_caller() {
+fn acl_checks_are_sent_to_the_server_as_a_pseudo_command() {
     let evaluate = |source: &str| {
         run(interpreter(), script(source), |args| match args[..] {
             [ref name, ref command] if name == ACL_CHECK && command == b"get" => Reply::Integer(1),

@@ -114,7 +114,7 @@ fn call(name: &str) -> Result<Reply, String> {
     };
     let output = run(interpreter(), call.clone(), handle_command);
     let second = run(output.interpreter.unwrap(), call, handle_command);
-    assert_eq!(output.result, second.result, "no state may survive a call");
+    assert_eq!(output.result, second.result, "the first call must leave no state that affects the second");
     output.result
 }
 
@@ -125,7 +125,7 @@ fn a_function_gets_its_keys_and_arguments_and_calls_commands() {
 }
 
 #[test]
-fn function_errors_name_the_function() {
+fn a_failing_function_reports_its_name_and_the_cause() {
     assert_eq!(call("bad"), Err("ERR bad script: bad, on @user_function:7.".to_string()));
     assert!(call("nosuch").unwrap_err().starts_with("ERR Function not found"));
     assert!(call("nested").unwrap_err().contains("attempt to call field 'register_function' (a nil value)"));

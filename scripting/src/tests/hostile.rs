@@ -56,7 +56,7 @@ fn exhausting_the_memory_is_an_error_and_discards_the_interpreter() {
 }
 
 #[test]
-fn garbage_of_one_script_does_not_fill_the_memory_of_the_next() {
+fn the_garbage_of_one_script_does_not_make_the_next_script_run_out_of_memory() {
     let mut interpreter = interpreter();
     for _ in 0..10 {
         let output = run(interpreter, script("local s = ('x'):rep(1e8) return #s"), |_| Reply::Null);
@@ -66,7 +66,7 @@ fn garbage_of_one_script_does_not_fill_the_memory_of_the_next() {
 }
 
 #[test]
-fn deeply_nested_data_is_an_error() {
+fn data_that_is_nested_too_deeply_or_has_too_many_values_causes_an_error() {
     for text in [
         "cjson.decode_max_depth(2^31 - 1) cjson.decode(('['):rep(1e6))",
         "cjson.decode_max_depth(2^31 - 1) cjson.decode(('{\"a\":'):rep(1e6))",
@@ -82,7 +82,7 @@ fn deeply_nested_data_is_an_error() {
 }
 
 #[test]
-fn deeply_nested_data_on_a_deep_call_stack_is_an_error() {
+fn decoding_deeply_nested_json_on_a_deep_call_stack_does_not_crash_the_interpreter() {
     let text = "
         cjson.decode_max_depth(1e6)
         local function f(n)
@@ -96,13 +96,13 @@ fn deeply_nested_data_on_a_deep_call_stack_is_an_error() {
 
 proptest! {
     #[test]
-    fn any_text_gives_a_result_or_an_error(text in "\\PC{0,40}") {
+    fn running_arbitrary_text_as_a_script_leaves_the_interpreter_reusable(text in "\\PC{0,40}") {
         let output = run(interpreter(), script(&text), |_| Reply::Null);
         prop_assert!(output.interpreter.is_some());
     }
 
     #[test]
-    fn any_sequence_of_lua_tokens_gives_a_result_or_an_error(
+    fn running_an_arbitrary_sequence_of_lua_tokens_leaves_the_interpreter_reusable(
         tokens in proptest::collection::vec(proptest::sample::select(vec![
             "local", "x", "=", "1", "return", "end", "function", "(", ")", "{", "}", "if", "then", "for", "in", "do", ",",
             "pairs", "redis", ".", "call", "'a'", "..", "[", "]", "nil", "not", "-", "#", "%", "string", "error", "pcall",

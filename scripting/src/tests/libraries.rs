@@ -1,5 +1,6 @@
-//! Tests of `cjson`, `cmsgpack`, `struct`, `bit` and string patterns. Some compare with results that were
-//! recorded from Redis 7.0.15, and the others are property tests.
+//! Tests of `cjson`, `cmsgpack`, `struct`, `bit` and string patterns. The tests whose names end in
+//! `match_redis` expect results that were recorded from Redis 7.0.15. The property tests at the end of the
+//! file use random inputs.
 
 use gyre_protocol::Reply;
 use mlua::Lua;
@@ -94,8 +95,8 @@ fn values() -> impl Strategy<Value = String> {
     })
 }
 
-/// The start of a script: it defines the deep comparison `same`, and ends where the expression for `value`
-/// must be appended.
+/// The first part of a test script. It defines the function `same`, which compares two values recursively,
+/// and ends with `local value = `, to which a test appends a Lua expression.
 const COMPARISON_PRELUDE: &str = "
     local function same(a, b)
       if type(a) ~= 'table' or type(b) ~= 'table' then return a == b end

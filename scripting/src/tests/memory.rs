@@ -20,8 +20,8 @@ fn interpreter_with(budget: &Arc<MemoryBudget>) -> Interpreter {
     Interpreter::new("7.4.0", budget).unwrap()
 }
 
-/// Runs the script `text` under `budget`. Each command that it calls replies with a different string of 512
-/// KiB.
+/// Runs the script `text` under `budget`. Each command that the script calls returns a different string of
+/// 512 KiB.
 fn run_within(budget: &Arc<MemoryBudget>, text: &str) -> ScriptOutput {
     let mut count = 0_u64;
     run(interpreter_with(budget), script(text), |_| {
@@ -97,12 +97,13 @@ fn temporary_large_strings_are_collected_before_they_exhaust_the_budget() {
 }
 
 #[test]
-fn running_scripts_share_the_budget_and_a_small_one_needs_none_of_it() {
+fn running_scripts_share_the_budget_and_a_small_script_runs_even_if_it_is_exhausted() {
     let budget = MemoryBudget::new(16 * MIB);
     let large_script =
         "local t = {} for i = 1, 20 do t[i] = ('x'):rep(2^19) .. i end redis.call('wait') return #t";
-    // A script's first 512 KiB do not count against the budget. This interpreter starts its next script with
-    // more garbage than that.
+    // A script's first 512 KiB do not count against the budget. This script leaves more garbage than that in
+    // its interpreter. The garbage must not keep that interpreter from running the script `small` below, when
+    // the budget is exhausted.
     let used_interpreter = run_within(&budget, "return #('x'):rep(2^21)").interpreter.unwrap();
     let first = run_until_command(interpreter_with(&budget).begin(script(large_script)));
     assert!(budget.used_bytes() > 9 * MIB);
@@ -132,7 +133,7 @@ fn an_idle_interpreter_keeps_neither_arguments_nor_garbage() {
 }
 
 #[test]
-fn logs_and_messages_are_bounded() {
+fn logs_error_messages_status_replies_and_shebangs_are_limited_in_size() {
     let budget = MemoryBudget::new(16 * MIB);
     let output = run_within(
         &budget,
@@ -195,7 +196,7 @@ fn a_call_with_ten_thousand_arguments_or_results_is_an_error() {
 }
 
 #[test]
-fn the_memory_of_arguments_stays_reserved_during_a_pause_in_their_conversion() {
+fn memory_for_arguments_stays_reserved_if_the_script_pauses_while_they_are_copied_to_lua() {
     let budget = MemoryBudget::new(64 * MIB);
     let arguments = (0..32).map(|byte| vec![byte; MIB]).collect();
     let mut running = interpreter_with(&budget).begin(ScriptCall { arguments, ..script("return 1") });

@@ -37,7 +37,7 @@ fn globals_and_libraries_are_read_only() {
 }
 
 #[test]
-fn the_table_library_cannot_write_to_libraries() {
+fn table_insert_cannot_modify_read_only_tables() {
     for change in
         ["table.insert(redis, 'x')", "table.insert(_G, 1, 'x')", "table.insert(getmetatable('').__index, 1)"]
     {
@@ -135,7 +135,8 @@ fn unpack_checks_its_range() {
         assert_eq!(message, "ERR user_script:1: too many results to unpack", "{range}");
     }
     // The default end of the range is the table's length, which Lua finds by a binary search over the integer
-    // keys. The following keys are chosen so that the search returns a length of nearly 2^31.
+    // keys. The following keys are chosen so that the search returns a length of nearly 2^31, although the
+    // table has few entries.
     let first = (1_u32 << 13) - 1;
     let mut keys: Vec<u32> = (0..18).map(|shift| first << shift).collect();
     let (mut low, high) = (first << 17, first << 18);

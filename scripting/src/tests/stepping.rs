@@ -5,7 +5,8 @@ use gyre_protocol::Reply;
 use crate::testing::{interpreter, run, script};
 use crate::{ScriptCall, ScriptCode, ScriptInput, ScriptLogLevel, ScriptSource, ScriptStep};
 
-/// Scripts that call a command from different contexts, and return its reply.
+/// Each of these scripts calls a command from a different context, such as a coroutine or a metamethod, and
+/// returns the command's reply.
 const CALL_SITES: &[&str] = &[
     "return redis.call('get')",
     "local ok, reply = pcall(redis.call, 'get') return reply",
@@ -67,7 +68,7 @@ fn a_long_script_pauses_and_resumes() {
 }
 
 #[test]
-fn a_script_cannot_prevent_being_stopped() {
+fn a_script_cannot_avoid_being_stopped() {
     let mut interpreter = interpreter();
     for text in [
         "while true do end",

@@ -6,7 +6,8 @@ use gyre_protocol::Reply;
 use crate::testing::{interpreter, script};
 use crate::{ScriptCall, ScriptExecution, ScriptInput, ScriptStep};
 
-/// Lua code that creates the large values on which `expensive_single_operations_pause` operates.
+/// Lua code that creates the large values that the test `a_script_pauses_within_a_single_expensive_operation`
+/// uses.
 const SETUP: &str = "
     local s, zeros, digits = ('x'):rep(2^22), ('\\0'):rep(2^22), ('1'):rep(2^22)
     local other, open, json = s .. 'y', ('('):rep(2^22), '\"' .. s .. '\"'
@@ -27,6 +28,7 @@ fn after_setup(call: ScriptCall) -> ScriptExecution {
     }
 }
 
+/// Resumes the script with `input` until it ends. Returns how often it has paused, and its result.
 fn pauses_until_done(
     running: &mut ScriptExecution,
     input: impl Fn() -> ScriptInput,
@@ -40,7 +42,7 @@ fn pauses_until_done(
 }
 
 #[test]
-fn expensive_single_operations_pause() {
+fn a_script_pauses_within_a_single_expensive_operation() {
     let operations = [
         "local _ = s .. 'z'",
         "local _ = s < other",
@@ -159,7 +161,8 @@ fn a_script_pauses_during_lookups_in_a_table_of_colliding_keys() {
 }
 
 #[test]
-fn long_strings_that_differ_in_a_few_bytes_do_not_collide() {
+fn long_strings_that_differ_in_a_few_bytes_do_not_cause_hash_collisions() {
+    // Each hash collision counts as work, so many collisions would show up as additional pauses.
     let pauses = |argument: fn(usize) -> String| {
         let arguments = (0..5000).map(|id| argument(id).into_bytes()).collect();
         let mut running = interpreter().begin(ScriptCall { arguments, ..script("return #ARGV") });

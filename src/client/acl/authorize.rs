@@ -1,5 +1,5 @@
 //! The authorization check for all commands, whether they come from a RESP connection, an HTTP request, a
-//! transaction or a script, or are resumed after blocking.
+//! transaction or a script. The check is repeated when a blocked command, such as `BLPOP`, resumes.
 
 use gyre_protocol::Args;
 
@@ -18,7 +18,7 @@ pub enum CommandOrigin {
 }
 
 impl CommandOrigin {
-    /// The name that Redis uses.
+    /// The name of this origin in Redis's `ACL LOG`.
     pub fn name(self) -> &'static str {
         match self {
             CommandOrigin::TopLevel => "toplevel",

@@ -10,8 +10,9 @@ use parking_lot::Mutex;
 use super::{CommandOrigin, Denied, User};
 use crate::client::table::Command;
 
-/// A violation is counted in the entry of an equal violation if that one last occurred at most this many
-/// milliseconds ago. Violations are equal if they differ at most in the client.
+/// A repeated violation increments the count of its existing log entry, instead of creating a new entry, if
+/// its previous occurrence was at most this many milliseconds ago. Two violations are considered equal if all
+/// of their fields except `client` are equal.
 const GROUPING_WINDOW_MS: u64 = 60_000;
 /// Only this many of the newest entries are searched for an equal violation.
 const GROUPING_ENTRIES_MAX: usize = 10;
@@ -49,8 +50,8 @@ impl AclViolation {
         AclViolation { reason, origin, object: truncated(object), user: truncated(&user.name), client }
     }
 
-    /// Creates the violation for a failed login by `command` (`AUTH` or `HELLO`): the password for `user` was
-    /// wrong, or the user is unknown or disabled.
+    /// Creates the violation for a login that has failed because the password was wrong, or because `user` is
+    /// unknown or disabled. `command` is the command that attempted the login: `AUTH` or `HELLO`.
     pub fn failed_login(origin: CommandOrigin, command: &[u8], user: &[u8], client: Vec<u8>) -> AclViolation {
         AclViolation { reason: "auth", origin, object: truncated(command), user: truncated(user), client }
     }
@@ -60,7 +61,7 @@ fn truncated(name: &[u8]) -> Vec<u8> {
     name.get(..NAME_BYTES_MAX).unwrap_or(name).to_vec()
 }
 
-/// One or more equal violations.
+/// An entry of the log, which stands for `count` occurrences of the same violation.
 #[derive(Clone, Debug)]
 pub struct AclLogEntry {
     pub id: u64,

@@ -1,13 +1,14 @@
 //! Keeps a node's copy of the [users](super::users) up to date.
 //!
 //! The users are stored in one replicated key. Each node reads that key with a strict quorum once a second,
-//! and immediately when a peer reports a change. The node persists its copy, and after a restart uses the
-//! persisted copy until the key's replicas are reachable.
+//! and immediately when a peer reports a change. The node also persists its copy. After a restart, it uses
+//! the persisted copy until the key's replicas are reachable.
 //!
 //! If the key is empty, only the user `default` exists, and everyone may do everything. But the key also
-//! appears empty after its replicas have lost their disks. So the result of a read never replaces the node's
-//! copy: the two are merged like any two versions of a record, and rows that the replicas lack are written
-//! back to them. A node that has no copy yet first asks the other members for their copies.
+//! appears empty after its replicas have lost their disks. Trusting an empty result would then give every
+//! client full access. So the result of a read never simply replaces the node's copy: the two are merged like
+//! any two versions of a record, and rows that the replicas lack are written back to them. A node that has no
+//! copy yet first asks the other members for their copies.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -31,7 +32,7 @@ use crate::worker::tick::blocking;
 
 /// The interval at which a node checks for changes that it was not notified of.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval between attempts as long as no refresh has succeeded since startup.
+/// The shorter interval that applies after startup, until the first refresh has succeeded.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// The consistency level at which the users are read. It is strict, so that only the key's own replicas are
 /// read: a fallback might not have the users.
@@ -63,8 +64,9 @@ pub async fn run(worker: Rc<Worker>, shared: Arc<SharedState>) {
     }
 }
 
-/// Reads the users from their replicas, and returns `true` once the result has been applied to all
-/// connections of this node. Returns `false`, and changes nothing, if too few nodes replied.
+/// Reads the key that holds the users from its replicas, and merges the result into this node's copy. Returns
+/// `true` once all connections of this node use the updated copy. Returns `false`, and changes nothing, if
+/// too few nodes replied.
 pub async fn refresh(worker: &Rc<Worker>, users: &Users) -> bool {
     let node = worker.node();
     if !node.is_bootstrapped() {
@@ -102,9 +104,10 @@ pub async fn refresh(worker: &Rc<Worker>, users: &Users) -> bool {
     true
 }
 
-/// Merges an `earlier` copy of the users with the record that was `read` from the replicas. If the only rows
-/// that `read` lacks are tombstones older than `purged_before`, the result is `read` itself. That drops those
-/// tombstones, so that the tombstones of deleted users do not accumulate in the copy.
+/// Merges an `earlier` copy of the users with the record that was `read` from the replicas. Tombstone GC may
+/// have removed tombstones older than `purged_before` from the replicas. If such tombstones are the only rows
+/// of `earlier` that `read` lacks, the result is `read` itself, so that the tombstones of deleted users do
+/// not accumulate in the copy.
 fn merge(earlier: &Record, read: &Record, purged_before: Hlc) -> Record {
     let (merged, key) = (earlier.merge(read), KeyRef::new(USERS_DB, USERS_KEY));
     let lacks_only_old_tombstones = encoded_users(&merged).eq(encoded_users(read))
@@ -117,7 +120,7 @@ fn merge(earlier: &Record, read: &Record, purged_before: Hlc) -> Record {
 pub enum PeerCopy {
     /// The member's copy.
     Known(Record),
-    /// The member has no copy either.
+    /// The member replied that it has no copy.
     Unknown,
     /// The member is down or did not reply, and may have a copy.
     NoReply,
@@ -145,7 +148,8 @@ fn install(node: &Node, users: &Users, record: Record) {
         .store(!users.get(DEFAULT_USER_NAME).is_some_and(permits_everything_anonymously), Ordering::Release);
 }
 
-/// Returns once every worker has applied the current users to its connections.
+/// Tells every worker that the users have changed, and returns once all workers have updated their
+/// connections.
 async fn notify_workers(worker: &Rc<Worker>) {
     let (done, mut all_done) = tokio::sync::mpsc::unbounded_channel::<()>();
     worker.node().on_every_worker(move |worker| {
@@ -170,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_empty_read_is_trusted_only_if_a_member_has_a_copy_or_all_have_replied() {
+    fn an_empty_read_is_trusted_only_if_a_member_has_sent_a_copy_or_all_members_have_replied() {
         let combined = |copies: &[PeerCopy]| combine_copies(copies, &Record::ABSENT);
         assert_eq!(combined(&[]), Some(Record::ABSENT));
         assert_eq!(combined(&[Unknown, Unknown]), Some(Record::ABSENT));

@@ -1,5 +1,5 @@
-//! ACL selectors, which follow the rules of Redis 7.2. A *selector* is a set of permissions: the commands
-//! that a user may run, and the keys and channels on which it may run them.
+//! ACL selectors, which behave as in Redis 7.2. A *selector* is a set of permissions: the commands that a
+//! user may run, and the keys and channels on which it may run them.
 
 use gyre_collections::glob;
 use gyre_protocol::Args;
@@ -66,7 +66,7 @@ pub struct Selector {
     channels: Vec<Vec<u8>>,
 }
 
-/// Keys that may be read, written, or both.
+/// A glob pattern, and whether the keys that match it may be read, written, or both.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct KeyPattern {
     reads: bool,
@@ -75,11 +75,11 @@ struct KeyPattern {
 }
 
 /// The part of a request that is not permitted. The number in `Key` and `Channel` is the index of the
-/// argument.
+/// argument that holds the denied key or channel.
 ///
-/// If a user's selectors deny a request for different reasons, the greatest value in the derived order is
-/// reported. For example, if one selector denies the command and another denies only a key, the error is
-/// about the key.
+/// If a user's selectors deny a request for different reasons, the greatest reason according to the derived
+/// `Ord` is reported. For example, if one selector denies the command and another denies only a key, the
+/// error is about the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Denied {
     Command,
@@ -132,8 +132,9 @@ impl Selector {
             }
             [b'%', rest @ ..] => self.add_keys(KeyPattern::parse(rest)?)?,
             [b'&', channel @ ..] => self.add_channels(channel)?,
-            // When a user is stored, its rules are separated by whitespace. So the single rule
-            // `+select|1 +@all` would be read back as two rules, the second of which permits every command.
+            // When a user is stored, its rules are separated by whitespace. So if the single rule
+            // `+select|1 +@all` were accepted, it would be read back as two rules, the second of which
+            // permits every command.
             [b'+' | b'-', name @ ..] if has_whitespace_or_nul(name) => return Err(RuleError::Syntax),
             [sign @ (b'+' | b'-'), name @ ..] => {
                 let name = String::from_utf8_lossy(name).to_ascii_lowercase();
@@ -350,8 +351,8 @@ impl KeyPattern {
     }
 }
 
-/// The indexes of the arguments of `command` that are channels, and whether they are patterns. The range is
-/// empty for the commands that unsubscribe, because unsubscribing needs no permission.
+/// Returns the indexes of the arguments of `command` that name channels, and whether those arguments are
+/// patterns. The range is empty for the commands that unsubscribe, because unsubscribing needs no permission.
 fn channels_of(command: &Command, argument_count: usize) -> (std::ops::Range<usize>, bool) {
     match command.name {
         "publish" | "spublish" => (1..2, false),
@@ -361,8 +362,8 @@ fn channels_of(command: &Command, argument_count: usize) -> (std::ops::Range<usi
     }
 }
 
-/// Whether a name or pattern contains whitespace or a NUL byte. Neither is allowed, as in Redis: whitespace
-/// separates one rule from the next.
+/// Whether a name or pattern contains whitespace or a NUL byte. As in Redis, neither is allowed. Whitespace
+/// in particular would be mistaken for the separator between two rules.
 pub fn has_whitespace_or_nul(text: &[u8]) -> bool {
     text.iter().any(|byte| *byte == 0 || byte.is_ascii_whitespace() || *byte == 0x0b)
 }

@@ -1,6 +1,6 @@
-//! Tests of ACL rules. The expected values were recorded from a real `redis-server`. The exception is how
-//! command rules are listed (as in `ACL LIST`): the tests expect the behavior of Redis 7.2, which lists the
-//! rules as they were written.
+//! Tests of ACL rules. The expected values were recorded from a real `redis-server`. The only values that
+//! were not recorded are the listings of command rules (as in `ACL LIST`). For those, the tests expect the
+//! behavior of Redis 7.2, which lists the rules as they were written.
 
 use gyre_protocol::OwnedArgs;
 
@@ -97,7 +97,7 @@ fn invalid_rules_are_rejected_with_redis_error_messages() {
 }
 
 #[test]
-fn passwords_are_stored_as_hashes_and_any_of_them_authenticates() {
+fn passwords_are_stored_as_hashes_and_a_user_can_log_in_with_any_of_its_passwords() {
     let subject = user("on >secret >other >secret");
     let hash = "2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b";
     assert_eq!((subject.passwords().len(), subject.passwords()[0].as_str()), (2, hash));
@@ -120,7 +120,7 @@ fn passwords_are_stored_as_hashes_and_any_of_them_authenticates() {
 }
 
 #[test]
-fn commands_and_their_subcommands_are_permitted_together_or_separately() {
+fn rules_can_permit_or_deny_categories_commands_and_single_subcommands() {
     for (rules, permitted, rejected) in [
         ("+@all -client +client|id", vec!["client id", "get"], vec!["client list", "client"]),
         ("+config -config|set", vec!["config get a"], vec!["config set a b", "get"]),
@@ -144,7 +144,7 @@ fn commands_and_their_subcommands_are_permitted_together_or_separately() {
 }
 
 #[test]
-fn key_permissions_follow_the_access_that_a_command_needs() {
+fn a_command_needs_read_or_write_permission_depending_on_how_it_uses_each_key() {
     let subject = user("+@all %R~read* %W~write* %RW~rw*");
     for request in [
         "get read",
@@ -204,7 +204,7 @@ fn channels_are_matched_by_glob_but_subscription_patterns_must_equal_a_rule() {
 }
 
 #[test]
-fn one_selector_must_permit_all_of_a_request() {
+fn a_single_selector_must_permit_the_whole_request() {
     let subject = user("+mget ~key (+mget ~key ~other) (+set %W~w) (+@all %R~*)");
     assert_eq!(check(&subject, "mget key other"), Ok(()));
     assert_eq!(check(&subject, "set w v"), Ok(()));
@@ -235,22 +235,22 @@ fn a_user_round_trips_through_encoding() {
     }
     // Decode stored rules that this version does not know, because a later version of Gyre wrote them or
     // because they are corrupt.
-    let other = User::decode(
+    let decoded = User::decode(
         b"u",
         b"\0\0\0\0\0\0\0\0on nopass ~* +@all -newcommand -@new +config|new foo -get\n~* -@all +new +get\n",
     );
-    assert_eq!(check(&other, "set k v"), Ok(()));
-    assert_eq!(check(&other, "get k"), Ok(()));
+    assert_eq!(check(&decoded, "set k v"), Ok(()));
+    assert_eq!(check(&decoded, "get k"), Ok(()));
     assert_eq!(
         check(&User::decode(b"u", b"\0\0\0\0\0\0\0\0on nopass ~* +@all -new -get"), "get k"),
         Err(Denied::Command)
     );
-    assert!(described(&other).contains("+@all -newcommand -@new +config|new -get"));
+    assert!(described(&decoded).contains("+@all -newcommand -@new +config|new -get"));
     assert_eq!(User::decode(b"u", b""), User::new(b"u"));
 }
 
 #[test]
-fn unsupported_redis_commands_are_not_in_the_table() {
+fn unsupported_redis_commands_are_not_in_the_command_table() {
     for name in selector::UNSUPPORTED_COMMANDS {
         assert!(table::by_full_name(name.as_bytes()).is_none(), "{name}");
     }

@@ -11,7 +11,7 @@ use super::selector::{Denied, Selector, join};
 use crate::client::commands::args::{is, printable};
 use crate::client::table::Command;
 
-/// The name of the user for clients that do not give a user name.
+/// The name of the default user. A client that gives no user name is logged in as this user.
 pub const DEFAULT_USER_NAME: &[u8] = b"default";
 
 /// Identifies a user from its creation to its deletion. A user that is created again under the same name gets
@@ -189,8 +189,8 @@ impl User {
         Err(denied)
     }
 
-    /// Redis's error message for a denied request of `command`. The message does not name the key, because a
-    /// script may have derived the key's name from data that the user may not read.
+    /// The error message that Redis uses when a request to run `command` is denied. The message does not name
+    /// the key, because a script may have derived the key's name from data that the user may not read.
     pub fn explain(&self, command: &Command, denied: Denied) -> String {
         match denied {
             Denied::Command => {
@@ -205,8 +205,8 @@ impl User {
         }
     }
 
-    /// Whether a single selector permits both running `command` with `args` and reading all keys. Commands
-    /// that read keys which their arguments do not name, such as `SORT` with `BY`, need this permission.
+    /// Whether a single selector permits both running `command` with `args` and reading all keys. A command
+    /// needs this permission if it reads keys that its arguments do not name, as `SORT` with `BY` does.
     pub fn may_run_and_read_all_keys(&self, command: &Command, args: Args<'_>) -> bool {
         self.all_selectors()
             .any(|selector| selector.may_read_all_keys() && selector.check(command, args).is_ok())
@@ -246,7 +246,7 @@ impl User {
         join(flags.chain(passwords).chain([self.root.describe()]))
     }
 
-    /// The rules that produce this user when they are applied to a new one, as `ACL LIST` shows them.
+    /// The user's rules, as `ACL LIST` shows them. Applying them to a new user reproduces this user.
     pub fn describe(&self) -> Vec<u8> {
         let selectors =
             self.selectors.iter().map(|selector| [b"(", selector.describe().as_slice(), b")"].concat());

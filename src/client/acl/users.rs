@@ -80,8 +80,9 @@ impl Users {
         self.snapshot.load().as_ref().is_some_and(|snapshot| snapshot.by_id.contains_key(&id))
     }
 
-    /// The current state of the user `id`, against which requests must be checked, or `None` if the user may
-    /// do everything. For a user that no longer exists, returns a placeholder without any permissions.
+    /// Returns the user `id` with its current rules, so that the caller can check requests against them.
+    /// Returns `None` if the user may do everything, so that no check is needed. For a user that no longer
+    /// exists, returns a placeholder without any permissions.
     pub fn restrictions(&self, id: UserId) -> Option<Arc<User>> {
         match self.snapshot.load().as_ref().and_then(|snapshot| snapshot.by_id.get(&id)) {
             Some(user) if user.is_unrestricted() => None,
@@ -102,7 +103,8 @@ impl Users {
         self.get(name).map(|user| with_requirepass(&user, config))
     }
 
-    /// The user of a client that sends no credentials; `None` if clients must authenticate.
+    /// The user that a client is logged in as if it sends no credentials; `None` if clients must
+    /// authenticate.
     pub fn anonymous(&self, config: &Config) -> Option<Arc<User>> {
         self.get(DEFAULT_USER_NAME)
             .filter(|user| user.allows_anonymous_login() && config.requirepass.is_empty())

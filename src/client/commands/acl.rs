@@ -1,5 +1,5 @@
-//! The `ACL` subcommands. Each change is a transaction on the key that stores the users, so concurrent
-//! changes do not overwrite each other.
+//! The `ACL` subcommands. All ACL users are stored in one internal key, a hash with one field per user. Each
+//! change is a transaction on that key, so concurrent changes do not overwrite each other.
 
 use std::rc::Rc;
 
@@ -33,8 +33,8 @@ pub fn changes_users(args: &Arguments) -> bool {
 }
 
 /// The context for a transaction that changes the users. It uses strict quorums and at least the level
-/// QUORUM, whatever the connection has chosen. Nodes load the users from a majority of the replicas of the
-/// key that stores them, so they could miss a change that was written to fewer replicas.
+/// QUORUM, whatever the connection has chosen. This is necessary because a node loads the users from only a
+/// majority of the replicas of `USERS_KEY`, and could miss a change that was written to less than a majority.
 pub fn with_strict_quorum(cx: &CommandContext) -> CommandContext {
     let Levels { read, write, .. } = cx.levels();
     let (read, write) = (read.max(Consistency::Quorum), write.max(Consistency::Quorum));
@@ -73,7 +73,8 @@ pub async fn deluser(cx: &CommandContext, args: &Arguments) -> CommandResult {
     collections::write_in_db(cx, USERS_DB, USERS_KEY, b"hdel", &names).await.map(collections::reply)
 }
 
-/// Submits the command `args` as a transaction, in which its handler is called again.
+/// Submits the command `args` as a transaction. The transaction calls the command's handler ([`setuser`] or
+/// [`deluser`]) a second time, and that call makes the change.
 async fn as_transaction(cx: &CommandContext, args: &Arguments) -> Reply {
     let cx = &with_strict_quorum(cx);
     Rc::new(TransactionRequest::for_command(cx, Resp::Two, args.clone())).submit(cx).await
@@ -103,6 +104,8 @@ pub fn getuser(cx: &ImmediateContext<'_>, args: Args<'_>) -> Reply {
     Reply::map(fields)
 }
 
+/// The fields of `ACL GETUSER` that describe `selector`, which is one set of permitted commands, keys and
+/// channels.
 fn permissions(selector: &Selector) -> [(&'static str, Reply); 3] {
     [
         ("commands", Reply::Bulk(selector.describe_commands())),

@@ -35,7 +35,7 @@ pub fn parse_level(name: &[u8]) -> Result<Consistency, CommandError> {
         })
 }
 
-/// A count or a time as an integer reply. Saturates at `i64::MAX`, which real values never reach.
+/// Converts a count or a time to an integer reply. Saturates at `i64::MAX`, which real values never reach.
 pub fn number(value: u64) -> Reply {
     Reply::Integer(i64::try_from(value).unwrap_or(i64::MAX))
 }
@@ -46,8 +46,8 @@ pub fn printable(argument: &[u8]) -> String {
     printable_prefix(argument, ECHO_BYTES_MAX)
 }
 
-/// Like [`printable`], but truncated to `bytes_max` bytes. The text ends at the first NUL, because Redis
-/// prints C strings.
+/// Like [`printable`], but truncated to `bytes_max` bytes. The text ends at the first NUL, as it does in
+/// Redis, which formats the argument as a C string.
 pub fn printable_prefix(argument: &[u8], bytes_max: usize) -> String {
     let text = argument.split(|byte| *byte == 0).next().unwrap_or_default();
     String::from_utf8_lossy(text.get(..bytes_max).unwrap_or(text)).into_owned()
@@ -58,8 +58,8 @@ pub fn text_error(text: String) -> CommandError {
     CommandError::Text(Cow::Owned(text))
 }
 
-/// The error for too many optional arguments to the subcommand `name` of the command `container`. For
-/// `ACL LOG`, `container` is `ACL` and `name` is `LOG`.
+/// The error for a subcommand that was given too many arguments. `name` is the subcommand, and `container` is
+/// the command that it belongs to. For `ACL LOG`, `container` is `ACL` and `name` is `LOG`.
 pub fn too_many_options(container: &[u8], name: &[u8]) -> CommandError {
     let (container, name) = (printable(container).to_ascii_uppercase(), printable(name));
     text_error(format!(

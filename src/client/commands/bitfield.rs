@@ -33,8 +33,9 @@ pub async fn bitfield(cx: &CommandContext, args: &Arguments) -> CommandResult {
     rmw(cx, args.get(1), Rmw::BitField { steps: &bytes }).await
 }
 
-/// The number of bytes that executing `steps` counts against the memory budget. A string is edited in chunks
-/// of [`CHUNK_BYTES`], and every chunk that a step touches is rewritten in full.
+/// The number of bytes to count against the memory budget for executing `steps`. A step is one `GET`, `SET`
+/// or `INCRBY` subcommand. A string is edited in chunks of [`CHUNK_BYTES`], and every chunk that a step
+/// touches is rewritten in full.
 fn memory_to_rewrite_chunks(steps: &[BitStep]) -> usize {
     /// A rewritten chunk is in memory three times: in the buffer in which it is edited, in the new row, and
     /// in the key's record.
@@ -92,8 +93,8 @@ fn parse_overflow(keyword: &[u8]) -> Result<Overflow, CommandError> {
         .ok_or(BAD_OVERFLOW)
 }
 
-/// Parses a type and an offset: `i8 100` for bit offset 100, or `i8 #12` for the field of that width at
-/// index 12.
+/// Parses a type and an offset. For example, `i8 100` is the signed 8-bit field at bit offset 100. An offset
+/// that begins with `#` is multiplied by the width of the type, so `i8 #12` is the field at bit offset 96.
 fn parse_field<'a>(
     remaining_args: &mut impl Iterator<Item = &'a [u8]>,
     bytes_max: u64,

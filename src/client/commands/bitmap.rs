@@ -43,8 +43,8 @@ impl BitRange {
 }
 
 /// Whether both offsets are negative and `start` is after `end`. `GETRANGE` and `BITCOUNT` treat such a range
-/// as empty. `BITPOS` does not: if both offsets lie before the start of the string, it searches the first
-/// byte or bit.
+/// as empty. `BITPOS` does not make this check: if both offsets lie before the start of the string, both are
+/// clamped to 0, and `BITPOS` searches the first byte or bit.
 pub fn is_backward(start: i64, end: i64) -> bool {
     start < 0 && end < 0 && start > end
 }
@@ -154,7 +154,8 @@ pub struct BitopAccumulator {
 }
 
 impl BitopAccumulator {
-    /// Starts with the identity element of `operation`. `length` is the length of the longest source.
+    /// Starts with all bits set for AND and NOT, and with all bits clear for OR and XOR. (NOT is computed as
+    /// an XOR with all ones.) `length` is the length of the longest source.
     pub fn new(operation: BitOperation, length: usize) -> BitopAccumulator {
         let identity = if matches!(operation, BitOperation::And | BitOperation::Not) { 0xff } else { 0 };
         BitopAccumulator { operation, bytes: vec![identity; length], end: length }
@@ -192,7 +193,7 @@ mod tests {
         assert_eq!(clamp(5, -3, -1), Some((2, 5)));
         assert_eq!(clamp(5, -100, 100), Some((0, 5)));
         assert_eq!(clamp(5, 1, 1), Some((1, 2)));
-        assert_eq!(clamp(5, -100, -50), Some((0, 1)), "Redis clamps both to the first element");
+        assert_eq!(clamp(5, -100, -50), Some((0, 1)), "Redis clamps both offsets to 0");
         for (start, end) in [(3, 2), (5, 9), (-1, -2), (i64::MAX, i64::MAX)] {
             assert_eq!(clamp(5, start, end), None, "{start} {end}");
         }
@@ -234,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn the_result_is_as_long_as_the_longest_source() {
+    fn the_result_of_bitop_is_as_long_as_the_longest_source() {
         let sources = [b"abc".to_vec(), b"a".to_vec()];
         assert_eq!(combine(BitOperation::And, &sources), b"a\0\0");
         assert_eq!(combine(BitOperation::Or, &sources), b"abc");
@@ -252,7 +253,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn counting_and_finding_agree_with_single_bits(
+        fn count_and_position_agree_with_a_naive_bit_by_bit_implementation(
             bytes in prop::collection::vec(prop_oneof![Just(0u8), Just(0xff), any::<u8>()], 1..24),
             a in 0i64..192,
             b in 0i64..192,

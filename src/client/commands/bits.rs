@@ -15,7 +15,7 @@ use crate::client::commands::{Arguments, CommandContext, CommandError, CommandRe
 use crate::client::footprint::Footprint;
 
 const BAD_BIT_ARGUMENT: CommandError = CommandError::text("ERR The bit argument must be 1 or 0.");
-const BITOP_NOT_SOURCE_COUNT: CommandError =
+const BITOP_NOT_NEEDS_SINGLE_SOURCE: CommandError =
     CommandError::text("ERR BITOP NOT must be called with a single source key.");
 
 /// A `BITOP` whose result has at least this many bytes yields to the event loop after each source key, so
@@ -94,11 +94,13 @@ pub async fn bitpos(cx: &CommandContext, args: &Arguments) -> CommandResult {
 pub async fn bitop(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let operation = BitOperation::from_name(args.get(1)).ok_or(CommandError::SYNTAX)?;
     if operation == BitOperation::Not && args.len() != 4 {
-        return Err(BITOP_NOT_SOURCE_COUNT);
+        return Err(BITOP_NOT_NEEDS_SINGLE_SOURCE);
     }
     let footprint = Footprint::default();
     let sources = Records::read(cx, args.from(3), &footprint).await?;
     let length = sources.distinct().iter().map(|source| string_len(source, cx.now())).max().unwrap_or(0);
+    // Runs of zeros in a string may not be stored, so the result can be much larger than the records of the
+    // sources. Count the difference against the memory budget.
     let _expansion = Footprint::of_expansion(cx, length, sources.distinct().iter().map(Record::bytes).sum())?;
     let result = combine(cx, operation, sources, length).await?;
     let rmw = match result.as_slice() {
@@ -116,7 +118,7 @@ pub async fn bitop(cx: &CommandContext, args: &Arguments) -> CommandResult {
 }
 
 /// Computes the result of a `BITOP`, which is `length` bytes long. A source that is stored in chunks must be
-/// copied into one contiguous buffer. To save memory, this is done for only one source at a time.
+/// copied into one contiguous buffer. To save memory, only one source is copied at a time.
 async fn combine(
     cx: &CommandContext,
     operation: BitOperation,

@@ -26,7 +26,8 @@ use crate::worker::wait_queues::{WaitCondition, newest_entry};
 /// The delay before a retry after an `UNAVAILABLE` error.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Longer timeouts could overflow the clock, so they are treated as unlimited.
+/// A timeout of this length or more is treated as unlimited, because adding it to the current time could
+/// overflow.
 const TIMEOUT_MAX: Duration = Duration::from_secs(1 << 32);
 
 const UNBLOCKED: CommandError = CommandError::text("UNBLOCKED client unblocked via CLIENT UNBLOCK");
@@ -113,8 +114,8 @@ fn parse_timeout(text: &[u8]) -> Result<Option<Duration>, CommandError> {
 /// `timeout`.
 ///
 /// # Errors
-/// Fails if `attempt` fails, with [`UNBLOCKED`] if another client ends the wait with
-/// `CLIENT UNBLOCK … ERROR`, and with `NOPERM` if the user loses the permission to run `request`, which is
+/// Fails if `attempt` fails. Fails with [`UNBLOCKED`] if another client ends the wait with
+/// `CLIENT UNBLOCK … ERROR`. Fails with `NOPERM` if the user loses the permission to run `request`, which is
 /// the blocking command.
 pub async fn wait(
     cx: &CommandContext,
@@ -133,6 +134,7 @@ pub async fn wait(
     let (_blocked, unblocked) =
         (cx.shared().count_blocked_client(), connection.session.borrow().entry.block());
     let mut unblocked = unblocked.fuse();
+    // Keep reading from the socket while the client is blocked, because only a read detects a disconnect.
     connection.wake_reader();
     let attempt = async || {
         cx.authorize(CommandOrigin::TopLevel, request.args()).map_err(Denial::into_error)?;
@@ -145,8 +147,8 @@ pub async fn wait(
                 let record = cx.read(cx.db(), key).await?;
                 conditions.push(WaitCondition { kind, last_seen_entry: Some(newest_entry(&record)) });
             }
-            // Retry now that the newest entries are recorded, so that an entry added since the last attempt
-            // is not missed.
+            // The wait below ends only for entries that are newer than those just read. So retry first, in
+            // case an entry was added between the last attempt and that read.
             if let Some(reply) = attempt().await? {
                 return Ok(Some(reply));
             }
@@ -185,7 +187,8 @@ pub async fn wait(
         // run on another node. Convert an `Err` to the same form, so that both are handled alike.
         match attempt().await.unwrap_or_else(|error| Some(error.into())) {
             None => {}
-            // A key changed its type during the wait. Keep waiting, because it may get the right type again.
+            // A key was given a value of another type during the wait. Keep waiting, because the key may
+            // later hold a collection of `kind`.
             Some(Reply::Error(text))
                 if text.starts_with("WRONGTYPE") && !any_key_has_kind(cx, keys, kind).await => {}
             // The attempt had no effect. Retry until the unavailable node is back, or another node becomes
@@ -214,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timeouts_are_seconds_with_fractions() {
+    fn a_timeout_is_a_number_of_seconds_that_may_be_fractional() {
         assert_eq!(parse_timeout(b"0"), Ok(None));
         assert_eq!(parse_timeout(b"0.25"), Ok(Some(Duration::from_millis(250))));
         for (text, expected) in [

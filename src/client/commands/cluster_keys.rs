@@ -58,7 +58,7 @@ fn slot(number: i64) -> Option<Slot> {
     Slot::try_from(number).ok().filter(|slot| *slot < SLOTS)
 }
 
-/// The half-open range of the ring position prefixes of `slot`.
+/// The half-open range of the prefixes that the keys of `slot` can have.
 fn prefix_range(slot: Slot) -> (u64, u64) {
     (u64::from(slot) << BITS_AFTER_SLOT, (u64::from(slot) + 1) << BITS_AFTER_SLOT)
 }
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_prefix_range_of_a_slot_contains_only_its_keys() {
+    fn the_prefix_of_a_key_lies_only_in_the_range_of_its_own_slot() {
         for key in [&b"a"[..], b"{tag}b", b"", b"some key"] {
             let key_ref = KeyRef::new(0, key);
             let inside = |slot: Slot| {
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_are_0_to_16383() {
+    fn valid_slot_numbers_range_from_0_to_16383() {
         assert_eq!((slot(0), slot(16383)), (Some(0), Some(16383)));
         assert_eq!((slot(-1), slot(16384), slot(70_000)), (None, None, None));
     }

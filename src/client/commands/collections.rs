@@ -22,8 +22,8 @@ use crate::client::footprint::{Footprint, abort_with_limit_error};
 use crate::client::table;
 
 /// A set operation such as `SUNION a a a` may name a key several times, and processes the key's members each
-/// time. This is the maximum number of members that such repetitions may add. If the distinct keys together
-/// have more members than this, their member count is the limit instead.
+/// time. This is the maximum number of members that such repetitions may add. If the keys, each counted once,
+/// have more members in total than this, that total is the limit instead.
 const REPEATED_MEMBERS_MAX: usize = 4 << 20;
 /// The overhead that [`replace`] counts against the memory budget for each element that it writes, in
 /// addition to the bytes of the element's name and value.
@@ -54,8 +54,9 @@ pub async fn run(cx: &CommandContext, args: &Arguments) -> CommandResult {
 pub async fn read(cx: &CommandContext, key: &[u8], name: &[u8], args: &[&[u8]]) -> CommandResult {
     let record =
         match cx.read_elements(cx.db(), key, ReadMode::Record, || named_element_ids(name, args)).await {
-            // Do not run a command that picks random elements on the primary. The random seed there changes
-            // only once per millisecond, so consecutive commands would pick the same elements. Read the whole
+            // The collection is large and not in memory. Other commands then run on the primary (see the next
+            // arm), but a command that picks random elements must not: the primary's random seed changes only
+            // once per millisecond, so consecutive commands would pick the same elements. Read the whole
             // collection instead.
             Err(CommandError::Cluster(Failure::LargeCollection))
                 if RANDOM_COMMANDS.iter().any(|random| is(name, random)) =>
@@ -105,11 +106,11 @@ pub async fn read_collection(cx: &CommandContext, key: &[u8]) -> Result<KeyWrite
     Ok(collection_of(&cx.read(cx.db(), key).await?, cx.now()))
 }
 
-/// The collection in `record` at the time `now`, for read-only use. The result is an empty [`KeyWriteSet`],
-/// because collection commands read a key through that type even if they write nothing.
+/// The collection in `record` at the time `now`, for read-only use. The result is a [`KeyWriteSet`] that
+/// contains no changes, because collection commands read a key through that type even if they write nothing.
 pub fn collection_of(record: &Record, now: UnixMillis) -> KeyWriteSet {
-    // The last argument is the actor ID. Nothing is written, so a random ID will do. Its only effect here is
-    // to seed the commands that pick random elements.
+    // The last argument is the actor ID. Nothing is written, so any ID will do. A random one is used because
+    // the ID also goes into the seed with which commands such as `SRANDMEMBER` pick random elements.
     rmw::write_set(record, now, rand::random())
 }
 
@@ -161,6 +162,7 @@ pub fn reply(result: CollectionReply) -> Reply {
     }
 }
 
+/// Converts `items` into RESP replies, and groups every two consecutive replies into a pair.
 fn pairs(items: Vec<CollectionReply>) -> Vec<(Reply, Reply)> {
     let (mut pairs, mut items) = (Vec::with_capacity(items.len() / 2), items.into_iter().map(reply));
     pairs.extend(std::iter::from_fn(|| Some((items.next()?, items.next()?))));
@@ -206,8 +208,8 @@ fn check_repeated_sources(records: &Records) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// Replaces the value at `to`, a database number and a key, with `collection`. With `only_if_absent`, leaves
-/// an existing key unchanged and returns `false`.
+/// Replaces the value of a key with `collection`. `to` consists of the database number and the key. With
+/// `only_if_absent`, leaves an existing key unchanged and returns `false`.
 pub async fn replace(
     cx: &CommandContext,
     to: (u8, &[u8]),
@@ -293,8 +295,8 @@ async fn move_element(
     let CollectionReply::Bytes(element) = run_on_collection(source, b"lindex", &[pop_index])? else {
         return Ok(Reply::Null);
     };
-    // Push before popping. Otherwise, rotating a list of one element would briefly delete the key, and lose
-    // its expiry.
+    // Push before popping. Otherwise, if `from` and `to` are the same list and it has only one element, the
+    // pop would delete the key, and the key's expiry would be lost.
     write(cx, to, if to_end == End::Left { b"lpush" } else { b"rpush" }, &[&element]).await?;
     write(cx, from, pop, &[]).await?;
     Ok(Reply::Bulk(element))

@@ -14,7 +14,7 @@ use crate::config::Config;
 use crate::tls::{TlsCredentials, TlsState};
 
 /// `CONFIG GET pattern …`: returns each parameter once, however many patterns it matches. A parameter that is
-/// requested by its literal name is returned with the client's spelling.
+/// requested by its literal name is returned with that name in the same letter case as in the request.
 pub fn get(config: &Config, args: Args<'_>) -> Reply {
     if let Err(error) = args.from(2).into_iter().try_for_each(glob::check) {
         return CommandError::from(error).into();
@@ -44,7 +44,7 @@ pub fn set(config: &ArcSwap<Config>, tls: &TlsState, args: Args<'_>) -> CommandR
         let current = config.load_full();
         let changed = current.with_parameters(&pairs).map_err(|error| text_error(error.reply_text()))?;
         if !is_utf8 {
-            return Err(CommandError::text("ERR CONFIG SET takes values in UTF-8 only"));
+            return Err(CommandError::text("ERR CONFIG SET values must be valid UTF-8"));
         }
         // Setting any TLS parameter reloads the certificate files, even if their paths are unchanged.
         let affects_tls = pairs.iter().any(|(name, _)| name.to_ascii_lowercase().starts_with("tls-"));
@@ -81,7 +81,7 @@ mod tests {
     use crate::client::commands::fixtures::{args, error_text};
 
     #[test]
-    fn several_patterns_return_each_parameter_once() {
+    fn a_parameter_that_matches_several_patterns_is_returned_once() {
         let reply = get(&Config::default(), args("CONFIG GET save SAVE databases sa?e").args());
         let expected = [("databases", "16"), ("save", "")];
         assert_eq!(
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn set_changes_all_or_none() {
+    fn config_set_changes_all_parameters_or_none() {
         let config = ArcSwap::from_pointee(Config::default());
         assert_eq!(
             set(&config, &TlsState::default(), args("CONFIG SET maxclients 5 timeout 9").args()),
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn set_rejects_what_redis_rejects() {
+    fn config_set_rejects_invalid_arguments_as_redis_does() {
         let config = ArcSwap::from_pointee(Config::default());
         assert_eq!(
             error_text(set(&config, &TlsState::default(), args("CONFIG SET maxclients 5 timeout").args())),
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn rewrite_needs_a_file() {
+    fn config_rewrite_fails_without_a_configuration_file() {
         assert_eq!(
             error_text(rewrite(&Config::default())),
             "ERR The server is running without a config file"

@@ -26,7 +26,7 @@ const HELLO_NEEDS_AUTH: CommandError = CommandError::text(
     "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> \
      <pass> option can be used to authenticate the client and select the RESP protocol version at the same time",
 );
-/// The error of `HELLO … SETNAME` and `CLIENT SETNAME` for an invalid name.
+/// The error that `HELLO … SETNAME` and `CLIENT SETNAME` return for an invalid name.
 pub const BAD_CLIENT_NAME: CommandError =
     CommandError::text("ERR Client names cannot contain spaces, newlines or special characters.");
 
@@ -304,7 +304,7 @@ mod tests {
         assert_eq!(hello_field(&reply, "id"), Reply::Integer(7));
         assert_eq!(hello_field(&reply, "mode"), Reply::text("standalone"));
         let reply = run(hello, &mut settings, &config, "HELLO").unwrap();
-        assert_eq!(hello_field(&reply, "proto"), Reply::Integer(3), "HELLO alone keeps the protocol");
+        assert_eq!(hello_field(&reply, "proto"), Reply::Integer(3), "a plain HELLO keeps RESP3");
     }
 
     #[test]

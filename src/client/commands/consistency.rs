@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_level_applies_to_the_preceding_keyword_or_else_to_reads_and_writes() {
+    fn a_level_applies_to_both_reads_and_writes_unless_a_keyword_restricts_it() {
         use Consistency::{All, One, Quorum};
         use QuorumMode::{Sloppy, Strict};
         for (line, read, write, quorum_mode) in [
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn readwrite_returns_to_the_level_before_readonly() {
+    fn readwrite_restores_the_read_level_that_applied_before_readonly() {
         let mut settings = settings();
         readonly(&mut settings);
         readonly(&mut settings);
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_level_chosen_after_readonly_stays_after_readwrite() {
+    fn readwrite_keeps_a_read_level_that_was_chosen_after_readonly() {
         let mut settings = settings();
         readonly(&mut settings);
         run(&mut settings, "CONSISTENCY READ ALL").unwrap();

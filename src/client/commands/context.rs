@@ -43,12 +43,12 @@ pub struct ImmediateContext<'a> {
     pub settings: &'a mut SessionSettings,
     pub node: &'a Node,
     pub shared: &'a SharedState,
-    /// The connection as other workers see it.
+    /// The connection's entry in the client registry, which other workers can read.
     pub client: &'a ClientEntry,
     pub now: Now,
 }
 
-/// The side effects that a command accumulates. All copies of its context share them.
+/// The side effects that a command accumulates. All copies of the command's context share one instance.
 #[derive(Default)]
 struct CommandEffects {
     /// Invalidations for keys that may have changed while the command was reading them. They are sent with
@@ -65,7 +65,8 @@ pub struct CommandContext {
     connections: Rc<Connections>,
     /// The index of the client's connection in `connections`.
     connection_index: u32,
-    /// The client's ID, which is used to detect that another connection has reused `connection_index`.
+    /// The client's ID. It is used to detect that the connection has closed and a new connection has been
+    /// given the same `connection_index`.
     client: u64,
     db: Cell<u8>,
     levels: Levels,
@@ -132,7 +133,7 @@ impl CommandContext {
         CommandContext { user: Cell::new(user), ..self }
     }
 
-    /// A copy of this context with other consistency levels.
+    /// A copy of this context with different consistency levels.
     pub fn with_levels(&self, levels: Levels) -> CommandContext {
         CommandContext { levels, ..self.copy() }
     }
@@ -153,7 +154,8 @@ impl CommandContext {
         CommandContext { is_scripted: true, ..self.copy() }
     }
 
-    /// A copy of this context for a transaction in which the client may turn on caching.
+    /// A copy of this context that assumes that the client caches what it reads. It is for a transaction that
+    /// contains a `CLIENT` command, which may turn caching on for the commands after it.
     pub fn with_caching(&self) -> CommandContext {
         CommandContext { is_cached: true, ..self.copy() }
     }
@@ -186,7 +188,7 @@ impl CommandContext {
         self.user.get()
     }
 
-    /// The current rules of the command's user; `None` if everything is permitted.
+    /// The command's user with that user's current ACL rules; `None` if everything is permitted.
     pub fn restrictions(&self) -> Option<Arc<User>> {
         self.shared().users.restrictions(self.user()?)
     }
@@ -270,8 +272,8 @@ impl CommandContext {
         self.read_at_level(KeyRef::new(db, key), ReadMode::Record, self.levels.read_level()).await
     }
 
-    /// As [`CommandContext::read`], but may omit a long string's value. The result still has the same digest
-    /// as the complete record.
+    /// As [`CommandContext::read`], but the result may omit the value of a long string. The result still has
+    /// the same digest as the complete record.
     pub async fn read_for_digest(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
         self.read_at_level(KeyRef::new(db, key), ReadMode::Versions, self.levels.read_level()).await
     }
@@ -295,6 +297,8 @@ impl CommandContext {
         self.read_projection(KeyRef::new(db, key), (read_mode, self.levels.read_level()), element_ids).await
     }
 
+    /// As [`CommandContext::read_elements`], at the given `level`. A [`Projection`] specifies which part of a
+    /// record a read returns.
     async fn read_projection(
         &self,
         key: KeyRef<'_>,
@@ -302,7 +306,8 @@ impl CommandContext {
         element_ids: impl FnOnce() -> Option<Vec<ElementId>>,
     ) -> Result<Record, CommandError> {
         if self.is_cached {
-            // A client that caches the result must be notified of every change, so the whole record is read.
+            // A client that caches the result must be notified of a change to any part of the key, so the
+            // whole record is read.
             return self.read_at_level(key, read_mode, level).await;
         }
         let read = self.read_at_level(key.with_projection(Projection::WholeIfReady), read_mode, level).await;
@@ -401,7 +406,8 @@ impl CommandContext {
         Ok(reply)
     }
 
-    /// As [`CommandContext::rmw`], but sends no invalidations, so it suits operations that only read.
+    /// As [`CommandContext::rmw`], but sends no invalidations. This is suitable for operations that only read
+    /// the key.
     pub async fn run_on_primary(&self, key: KeyRef<'_>, rmw: &Rmw<'_>) -> Result<RmwReply, CommandError> {
         let outcome = match &self.transaction {
             Some(transaction) => transaction.rmw(self, key, rmw).await,
@@ -471,7 +477,7 @@ impl CommandContext {
         }
     }
 
-    /// The state of `key` in database `db` on each of its replicas, the primary first.
+    /// The state of `key` in database `db` on each of the key's replicas, starting with the primary.
     pub async fn replicas(&self, db: u8, key: &[u8]) -> Result<Vec<(NodeId, ReplicaState)>, CommandError> {
         let outcome = self
             .worker
@@ -487,7 +493,7 @@ impl CommandContext {
     pub async fn hot_keys(&self) -> Vec<HotKey> {
         let (sender, mut keys) = tokio::sync::mpsc::unbounded_channel();
         self.node().on_every_worker(move |worker| {
-            // The requester may have disconnected.
+            // Sending fails only if the command no longer waits, because its client has disconnected.
             let _ = sender.send(worker.step(|tick| tick.core.hot_keys(tick.now.mono)));
         });
         let mut all = Vec::new();
@@ -498,8 +504,8 @@ impl CommandContext {
     }
 
     /// Calls `work` with an [`ImmediateContext`] for this command. If the command has no connection or was
-    /// called by a script, the context describes a temporary placeholder connection. Returns `None` if the
-    /// node is stopping.
+    /// called by a script, the `ImmediateContext` describes a temporary placeholder connection. Returns
+    /// `None` if the node is stopping.
     pub fn with_immediate_context<R>(&self, work: impl FnOnce(&mut ImmediateContext<'_>) -> R) -> Option<R> {
         let (node, shared, now) = (self.node(), self.shared(), Now { wall: self.now(), ..self.worker.now() });
         if let Some(connection) = self.connection().filter(|_| !self.is_scripted) {
@@ -507,7 +513,7 @@ impl CommandContext {
             let (settings, client) = (&mut session.settings, &*session.entry);
             let result = work(&mut ImmediateContext { settings, node, shared, client, now });
             self.db.set(session.settings.db);
-            // `AUTH` within `MULTI` applies to the commands that follow it.
+            // Update the user, because an `AUTH` within `MULTI` applies to the commands that follow it.
             self.user.set(Some(session.settings.user.id));
             return Some(result);
         }
@@ -564,7 +570,7 @@ impl CommandContext {
     }
 }
 
-/// Converts a coordinator outcome other than the expected success into the command's error.
+/// Converts the outcome of a failed coordinator operation into the command's error.
 pub fn outcome_error(outcome: Outcome) -> CommandError {
     match outcome {
         Outcome::Failed(failure) => CommandError::Cluster(failure),

@@ -23,7 +23,7 @@ const BAD_DATA: CommandError = CommandError::text("ERR Bad data format");
 
 /// The type byte with which a `DUMP` payload begins if it holds a string.
 const STRING_TYPE: u8 = 0;
-/// The memory of a decoded collection is limited to this many times the size of its payload, plus
+/// A decoded collection may occupy at most this many times the size of its payload in memory, plus
 /// [`EXPANDED_BYTES_BASE`].
 const EXPANSION_FACTOR_MAX: usize = 32;
 const EXPANDED_BYTES_BASE: usize = 32 << 20;
@@ -98,7 +98,8 @@ pub async fn restore(cx: &CommandContext, args: &Arguments) -> CommandResult {
     // `replace`.
     let string_bytes = if let Value::String(string) = &value { string.len() } else { 0 };
     let _expansion = Footprint::of_expansion(cx, string_bytes, args.get(3).len())?;
-    // `from_rdb` converts only collections. It returns a string value unchanged, as the `Err`.
+    // `from_rdb` converts only collections. If the value is a string, `from_rdb` returns that string as its
+    // `Err`.
     let is_written = match from_rdb(value, cx.now()) {
         Ok(stored) => replace(cx, (cx.db(), key), only_if_absent, expiry, stored).await?,
         Err(string) if only_if_absent => {

@@ -43,6 +43,7 @@ pub async fn persist(cx: &CommandContext, args: &Arguments) -> CommandResult {
     rmw(cx, args.get(1), Rmw::Persist).await
 }
 
+/// The integer that [`ttl`] returns for `record`.
 fn expiry_number(record: &Record, now: UnixMillis, format: ExpiryFormat) -> i64 {
     if !record.is_live(now) {
         return -2;
@@ -70,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn expiries_are_reported_in_every_unit() {
+    fn an_expiry_is_reported_correctly_in_each_format() {
         let version = Version { hlc: Hlc(1), node: 1 };
         let record = Record::from_register(version, Some(UnixMillis(12_501)), Some(b"v"));
         assert_eq!(formatted(&record, ExpiryFormat::Seconds), 3);

@@ -1,4 +1,4 @@
-//! Fixtures for the tests of immediate commands.
+//! Fixtures for the tests of immediate commands, which reply without waiting for anything.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ pub fn args(line: &str) -> OwnedArgs {
     line.split_whitespace().collect()
 }
 
-/// The text of an error.
+/// The text of the error in `result`. Panics unless `result` is a [`CommandError::Text`].
 pub fn error_text(result: CommandResult) -> String {
     match result {
         Err(CommandError::Text(text)) => text.into_owned(),
@@ -26,7 +26,7 @@ pub fn error_text(result: CommandResult) -> String {
     }
 }
 
-/// The settings of a fresh, authenticated connection with ID 7 at QUORUM.
+/// The settings of a fresh, authenticated connection that has ID 7, and reads and writes at level QUORUM.
 pub fn settings() -> SessionSettings {
     let levels = (Consistency::Quorum, Consistency::Quorum).into();
     SessionSettings {
@@ -36,8 +36,8 @@ pub fn settings() -> SessionSettings {
     }
 }
 
-/// Registers a connection from 10.0.0.1:`port` to 10.0.0.2:6379, with file descriptor 8, that was accepted at
-/// a monotonic time of one second.
+/// Registers a connection from 10.0.0.1:`port` to 10.0.0.2:6379. The connection has file descriptor 8, and
+/// was accepted when the monotonic clock read one second.
 pub fn connect(clients: &ClientRegistry, settings: SessionSettings, port: u16) -> Arc<ClientEntry> {
     let accepted = AcceptedConnection {
         address: ([10, 0, 0, 1], port).into(),

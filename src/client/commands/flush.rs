@@ -12,7 +12,8 @@ pub async fn dbsize(cx: &CommandContext) -> CommandResult {
 }
 
 /// `FLUSHDB [ASYNC|SYNC]`. `ASYNC` and `SYNC` behave the same: the command records a flush version, which
-/// deletes all keys of the database before the reply is sent. Compaction frees their disk space later.
+/// deletes all keys of the database before the reply is sent. Compaction frees the disk space of those keys
+/// later.
 pub async fn flushdb(cx: &CommandContext, args: &Arguments) -> CommandResult {
     check_mode(args)?;
     cx.flush(DatabaseRange::single(cx.db())).await?;
@@ -41,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flush_takes_one_mode_at_most() {
+    fn a_flush_accepts_only_a_single_optional_async_or_sync_argument() {
         let check = |line: &str| check_mode(&line.split(' ').map(str::as_bytes).collect());
         for line in ["FLUSHALL", "FLUSHALL async", "FLUSHDB SYNC"] {
             assert_eq!(check(line), Ok(()), "{line}");

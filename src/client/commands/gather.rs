@@ -4,7 +4,7 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 
 use crate::client::commands::CommandError;
 
-/// The maximum number of concurrent operations of one command.
+/// The maximum number of operations that one command runs concurrently.
 const IN_FLIGHT_MAX: usize = 128;
 
 /// Runs `operation` for each of `items` and collects the results in the order of `items`.

@@ -22,7 +22,7 @@ pub async fn pfmerge(cx: &CommandContext, args: &Arguments) -> CommandResult {
     collections::write(cx, args.get(1), b"gyre.pfmerge", &[&union(cx, args.from(2)).await?]).await
 }
 
-/// The union of the HyperLogLogs at `keys`, encoded as the string value in which Redis stores a HyperLogLog.
+/// The union of the HyperLogLogs at `keys`, encoded as a string in Redis's HyperLogLog format.
 async fn union(cx: &CommandContext, keys: ArgsIter<'_>) -> Result<Vec<u8>, CommandError> {
     let (footprint, mut union) = (Footprint::default(), None::<HyperLogLog>);
     for (record, _) in Records::read(cx, keys, &footprint).await?.into_counted() {

@@ -1,5 +1,6 @@
 //! The `LATENCY` subcommands. They report a latency histogram for each command, and the *spikes* that the
-//! latency monitor has recorded: the times at which an event took at least `latency-monitor-threshold`.
+//! latency monitor has recorded. As in Redis, an *event* is a named kind of operation, such as `command`. A
+//! spike is an occasion on which such an operation took at least `latency-monitor-threshold` milliseconds.
 
 use gyre_protocol::{Args, Reply};
 
@@ -9,7 +10,7 @@ use crate::client::metrics::CommandStats;
 use crate::client::metrics::latency::{LatencyMonitor, Spike};
 use crate::config::Config;
 
-/// The width of a graph. Each column shows one of the latest spikes.
+/// The width of the graph that `LATENCY GRAPH` draws. Each column shows one of the latest spikes.
 const GRAPH_COLUMNS: usize = 80;
 const GRAPH_ROWS: u64 = 4;
 
@@ -44,7 +45,7 @@ pub fn doctor(monitor: &LatencyMonitor, config: &Config) -> Reply {
     Reply::verbatim(monitor.doctor(config.latency_monitor_threshold_ms))
 }
 
-/// `LATENCY GRAPH event`: the latest spikes as columns, the newest to the right.
+/// `LATENCY GRAPH event`: draws the latest spikes as columns, with the newest on the right.
 pub fn graph(monitor: &LatencyMonitor, args: Args<'_>) -> CommandResult {
     let name = args.arg(2);
     let spikes = monitor.history(name);
@@ -107,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn latest_and_history_are_arrays_of_numbers() {
+    fn latency_latest_and_latency_history_report_the_recorded_spikes() {
         assert_eq!(
             latest(&monitor()),
             Reply::Array(vec![Reply::Array(vec![Reply::text("command"), number(3), number(1), number(40)])])
@@ -127,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_histogram_covers_the_named_commands_or_all() {
+    fn latency_histogram_covers_the_named_commands_or_all_commands_if_none_is_named() {
         let metrics = Metrics::new(1);
         let worker = metrics.worker(0);
         for line in ["get k", "config get *", "set k v"] {

@@ -15,8 +15,9 @@ const LENGTH_AND_INDEXES: CommandError =
 const TOO_LARGE: CommandError =
     CommandError::text("ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len");
 
-/// A computation with more steps than this runs on a blocking thread instead of the worker. A step fills one
-/// entry of the dynamic programming table, and this many steps take about 0.1 ms.
+/// A computation with more steps than this runs in Tokio's blocking thread pool, so that it does not hold up
+/// the worker. A step fills one entry of the dynamic programming table, and this many steps take about 0.1
+/// ms.
 const STEPS_INLINE_MAX: u64 = 100_000;
 
 /// The options of `LCS`, which select the form of the reply.

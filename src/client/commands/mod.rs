@@ -1,8 +1,9 @@
 //! The command handlers, grouped by topic. Each entry of the [command table](crate::client::table) refers to
 //! its handler.
 //!
-//! Immediate commands reply without waiting, and take an [`ImmediateContext`] or only those of its fields
-//! that they need. All other handlers are `async` functions that take a [`CommandContext`].
+//! An *immediate* command replies without waiting for anything. Its handler takes either an
+//! [`ImmediateContext`] or just the fields of that context that the handler needs. All other handlers are
+//! `async` functions that take a [`CommandContext`].
 
 pub mod acl;
 pub mod args;
@@ -61,7 +62,7 @@ pub use gyre_protocol::OwnedArgs as Arguments;
 /// The result of a command: a reply, or an error that [`error`] converts into a RESP error.
 pub type CommandResult = Result<gyre_protocol::Reply, CommandError>;
 
-/// The Redis version that Gyre reports, which drivers use to enable features. Commands, replies and errors
-/// follow Redis 7.2. Gyre nevertheless reports 7.4, because redis-py enables its client-side cache only for
-/// 7.4 and later.
+/// The Redis version that Gyre reports. Client libraries use it to decide which features to enable. Commands,
+/// replies and errors follow Redis 7.2. Gyre nevertheless reports 7.4, because redis-py enables its
+/// client-side cache only for 7.4 and later.
 pub const REDIS_VERSION: &str = "7.4.0";

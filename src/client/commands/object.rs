@@ -14,8 +14,8 @@ const FREQUENCY_NOT_TRACKED: CommandError = CommandError::text(
      between policies at runtime LRU and LFU data will take some time to adjust.",
 );
 
-/// The memory that a key takes in the row cache in addition to its record and its name: the cache's entry,
-/// and the overhead of two heap allocations.
+/// The memory that a key takes in the row cache in addition to its record and its name: the size of the cache
+/// entry itself, plus the overhead of two heap allocations.
 const CACHE_ENTRY_OVERHEAD_BYTES: usize = 64;
 
 /// The largest list that Redis stores as a single listpack, in bytes.
@@ -134,6 +134,6 @@ mod tests {
         let version = Version { hlc: Hlc::from_millis(5_000), node: 1 };
         let record = Record::from_register(version, None, Some(b"v"));
         assert_eq!(idle_seconds(&record, UnixMillis(12_999)), 7);
-        assert_eq!(idle_seconds(&record, UnixMillis(1)), 0, "this clock is behind the writer's clock");
+        assert_eq!(idle_seconds(&record, UnixMillis(1)), 0, "the write's timestamp is in the future");
     }
 }

@@ -16,6 +16,7 @@ const BAD_OFFSET: CommandError = CommandError::text("ERR offset is out of range"
 pub const BAD_BIT_OFFSET: CommandError =
     CommandError::text("ERR bit offset is not an integer or out of range");
 const BAD_BIT: CommandError = CommandError::text("ERR bit is not an integer or out of range");
+/// The text is copied from Redis, including the missing "be".
 const OUT_OF_I32_RANGE: CommandError =
     CommandError::text("ERR value is out of range, value must between -2147483648 and 2147483647");
 const BAD_DATABASE: CommandError = CommandError::text("ERR DB index is out of range");
@@ -63,7 +64,7 @@ impl TimeUnit {
     }
 }
 
-/// Parses a 64-bit integer in canonical decimal form.
+/// Parses a 64-bit integer in canonical decimal form, that is, without a plus sign, leading zeros or spaces.
 pub fn integer(argument: &[u8]) -> Result<i64, CommandError> {
     parse_integer(argument).ok_or(CommandError::NOT_AN_INTEGER)
 }
@@ -115,7 +116,8 @@ pub fn parse_getex<'a>(
     }
 }
 
-/// Parses the options of a `command` whose only option is an expiry.
+/// Parses the options of a command, such as `VC.SET`, that accepts only `EX`, `PX`, `EXAT` or `PXAT`.
+/// `command` is the command's name, for use in error messages.
 pub fn parse_expiry_only<'a>(
     mut options: impl Iterator<Item = &'a [u8]>,
     now: UnixMillis,
@@ -161,7 +163,7 @@ pub fn parse_expiry(
 }
 
 /// Parses the time and the condition of `EXPIRE` and its variants. A time before the Unix epoch is clamped to
-/// the epoch, which has the same effect, because any time in the past deletes the key.
+/// the epoch. That does not change the result, because any time in the past deletes the key.
 pub fn parse_expire<'a>(
     time: &[u8],
     options: impl Iterator<Item = &'a [u8]>,

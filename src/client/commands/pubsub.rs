@@ -87,8 +87,8 @@ async fn update_subscriptions(
     Ok(Reply::Multiple(replies))
 }
 
-/// The subscription count that is reported to the client. Channels and patterns count together, and shard
-/// channels separately.
+/// The subscription count that is reported to the client. As in Redis, channels and patterns share one count,
+/// and shard channels have a count of their own.
 fn count(settings: &SessionSettings, kind: SubscriptionKind) -> usize {
     let ByKind { channels, patterns, shards } = settings.subscriptions;
     if kind == SubscriptionKind::Shard { shards } else { channels + patterns }
@@ -105,9 +105,9 @@ pub async fn publish(cx: &CommandContext, args: &Arguments, kind: SubscriptionKi
 }
 
 /// The fast path of `PUBLISH`, which publishes the message at once instead of spawning a task. Returns `None`
-/// if that is impossible: this node is not one of the channel's replicas (the nodes that track its
-/// subscribers), the message is so long that it must be sent in chunks, or the queues to subscribers or peers
-/// are full.
+/// if that is impossible, which happens in three cases: this node is not one of the channel's replicas (the
+/// nodes that track its subscribers), the message is so long that it must be sent in chunks, or the queues to
+/// subscribers or peers are full.
 pub fn publish_now(
     FastPathRequest { session, command, args, tick }: FastPathRequest<'_, '_>,
     kind: SubscriptionKind,

@@ -2,15 +2,16 @@
 //!
 //! Reading a page of ten keys costs about as much as reading a page of a thousand, especially if several
 //! nodes are involved. A SCAN call therefore reads more keys than it returns, and caches the other keys, the
-//! *remainder*, for the following calls. If the remainder for a cursor was evicted, or is cached on another
-//! node, the keys are read again.
+//! *remainder*, for the following calls. If the remainder for a cursor has been dropped from the cache, or is
+//! cached on another node, the keys are read again.
 //!
 //! A remainder may be out of date, but that breaks no guarantee. SCAN only promises to return the keys that
-//! exist during the whole iteration. A remainder serves only the iteration that has read it, so those keys
-//! existed when the remainder was read.
+//! exist throughout the iteration, from the first call to the last. A remainder is used only by the iteration
+//! that read it. Every promised key therefore already existed when the remainder was read, and cannot be
+//! missing from it.
 //!
 //! Keys are scanned in the order of their *ring position prefix*: the first 32 bits of a key's position on
-//! the ring, which consist of its slot and a part of its hash.
+//! the ring. These bits consist of the key's slot and 18 bits of its hash.
 
 use std::collections::VecDeque;
 
@@ -18,19 +19,21 @@ use gyre_cluster::level::Level;
 use gyre_storage::{KeyRef, KeysPage, LiveKey};
 use parking_lot::Mutex;
 
-/// The minimum number of keys that a scan requests at a time.
+/// The minimum number of keys that SCAN requests from the replicas at a time.
 pub const READ_AHEAD_KEYS: usize = 1_000;
 /// The maximum number of cached remainders.
 const REMAINDERS_MAX: usize = 32;
-/// Larger remainders are not cached.
+/// The maximum size of a remainder. A larger one is not cached.
 const REMAINDER_BYTES_MAX: usize = 1 << 20;
 /// The number of low bits of a cursor that hold the ring position prefix at which the scan resumes. The next
 /// 21 bits identify the cached remainder. That makes 53 bits in total, so languages whose numbers are doubles
 /// can represent a cursor exactly.
 const POSITION_BITS: u32 = 32;
+/// The number of IDs that fit in the 21 bits of a cursor that identify the cached remainder.
 const REMAINDER_ID_COUNT: u64 = 1 << 21;
 
-/// The parameters of a scan. A cached remainder serves only scans with the same parameters.
+/// The parameters of a scan. A cached remainder is used only for SCAN calls that have the same parameters as
+/// the call that read it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScanSpec {
     pub db: u8,
@@ -42,9 +45,11 @@ pub struct ScanSpec {
 
 /// The keys of a page that have been read but not yet returned.
 struct Remainder {
+    /// The cursor with which the client asks for these keys.
     cursor: u64,
     scan: ScanSpec,
     keys: VecDeque<LiveKey>,
+    /// The ring position prefix at which the next page begins; `None` if this is the last page.
     next: Option<u64>,
 }
 
@@ -58,8 +63,9 @@ pub fn position_of(cursor: u64) -> u64 {
 }
 
 impl ReadAheadCache {
-    /// Takes about `keys_max` keys from the remainder for `cursor`. Returns them with the next cursor, which
-    /// is 0 at the end of the scan, or returns `None` if no such remainder is cached.
+    /// Takes up to `keys_max` keys from the remainder for `cursor`, plus any further keys that have the same
+    /// position prefix as the last key taken. Returns the keys and the next cursor, which is 0 at the end of
+    /// the scan. Returns `None` if no such remainder is cached.
     pub fn take(&self, scan: ScanSpec, cursor: u64, keys_max: usize) -> Option<(Vec<LiveKey>, u64)> {
         let remainder = {
             let mut all = self.0.lock();
@@ -69,8 +75,8 @@ impl ReadAheadCache {
         Some(self.split(scan, remainder.keys, remainder.next, keys_max))
     }
 
-    /// Takes about `keys_max` keys from a newly read `page`, and caches the rest. Returns the keys and the
-    /// next cursor.
+    /// Like [`ReadAheadCache::take`], but takes the keys from a newly read `page`, and caches the rest of the
+    /// page. Returns the keys and the next cursor.
     pub fn split_page(&self, scan: ScanSpec, page: KeysPage, keys_max: usize) -> (Vec<LiveKey>, u64) {
         self.split(scan, page.keys.into(), page.next, keys_max)
     }
@@ -140,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_remainder_serves_only_its_own_scan() {
+    fn a_remainder_is_used_only_by_the_scan_that_read_it() {
         let cache = ReadAheadCache::default();
         let (_, cursor) = cache.split_page(SCAN, page_of(20, Some(1 << 31)), 5);
         let (_, other) = cache.split_page(SCAN, page_of(20, Some(1 << 31)), 5);

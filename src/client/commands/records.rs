@@ -1,5 +1,5 @@
-//! Reads the records for a command that names many keys. Each key is read once and its record is kept in
-//! memory once, even if the command names the key several times.
+//! Reads the records for a command that names many keys. Each key is read only once, and only one copy of its
+//! record is kept in memory, even if the command names the key several times.
 
 use gyre_storage::{KeyRef, Record};
 use hashbrown::HashMap;
@@ -17,7 +17,8 @@ pub struct Records {
 }
 
 impl Records {
-    /// Reads `keys` in the connection's database, and adds the memory of their records to `footprint`.
+    /// Reads `keys` in the connection's database, and adds the memory of their records to `footprint`, the
+    /// command's share of the memory budget.
     ///
     /// # Errors
     /// A read failed, or the records exceed the memory budget.

@@ -35,8 +35,9 @@ fn node_fields(id: NodeId, topology: Option<&Topology>, is_up: bool) -> [(&'stat
     [("id", Reply::text(id.to_string())), ("address", Reply::text(address)), ("up", Reply::Boolean(is_up))]
 }
 
-/// The fields for one replica: its state, newest version, digest, value size in bytes, expiry in Unix
-/// milliseconds, and numbers of counter cells and siblings. Fields that do not apply are null.
+/// The fields that describe the key on one replica: the key's state, its newest version, its digest, the size
+/// of its value in bytes, its expiry time in Unix milliseconds, the number of its counter cells, and the
+/// number of its siblings (a plain string counts as one sibling). Fields that do not apply are null.
 fn state_fields(state: &ReplicaState, now: UnixMillis) -> [(&'static str, Reply); 7] {
     let names = ["state", "version", "digest", "bytes", "expires-at-ms", "counter-cells", "siblings"];
     let values = match state {
@@ -99,14 +100,14 @@ mod tests {
     }
 
     #[test]
-    fn a_live_key_shows_version_length_and_expiry() {
+    fn the_fields_of_a_live_key_include_its_version_size_and_expiry() {
         let values = values(&replica_with(5, Some(20_000), Some(b"value")));
         assert_eq!(values[..2], [Reply::text("live"), Reply::text("5.0@0000000000000007")]);
         assert_eq!(values[3..], [5, 20_000, 0, 1].map(Reply::Integer));
     }
 
     #[test]
-    fn a_key_that_is_not_live_shows_the_reason() {
+    fn the_state_field_says_why_a_replica_has_returned_no_live_value() {
         let states = [
             (replica_with(5, None, None), "deleted"),
             (replica_with(5, Some(9_999), Some(b"v")), "expired"),

@@ -1,10 +1,10 @@
 //! Iteration over the keys of the whole cluster: SCAN, KEYS, RANDOMKEY.
 //!
 //! Keys are visited in the order of their *ring position prefix*: the first 32 bits of a key's position on
-//! the ring, which consist of its slot and a part of its hash. A cursor consists of the prefix at which the
-//! scan resumes, and an ID under which [`read_ahead`] has cached keys that were read but not yet returned. A
-//! key's position never changes, so a key that exists during the whole scan is always returned, regardless of
-//! other writes and of which nodes the client uses.
+//! the ring. These bits consist of the key's slot and 18 bits of its hash. A cursor consists of the prefix at
+//! which the scan resumes, and an ID under which [`read_ahead`] has cached keys that were read but not yet
+//! returned. A key's position never changes, so a key that exists during the whole scan is always returned,
+//! even if other keys are written meanwhile, or the client sends its SCAN calls to different nodes.
 
 use gyre_collections::glob;
 use gyre_protocol::Reply;
@@ -81,8 +81,8 @@ pub async fn keys(cx: &CommandContext, args: &Arguments) -> CommandResult {
     Ok(Reply::Array(found))
 }
 
-/// `RANDOMKEY`: one of the first keys after a random ring position. The choice is nearly uniform, because
-/// keys are spread evenly.
+/// `RANDOMKEY`: picks a random ring position, and returns one of the first few keys that follow it. The
+/// choice is nearly uniform, because keys are spread evenly over the ring.
 pub async fn randomkey(cx: &CommandContext) -> CommandResult {
     let origin = rand::random_range(0..RING_END);
     let found = match random_key_in(cx, origin, RING_END).await? {
@@ -105,8 +105,8 @@ async fn random_key_in(cx: &CommandContext, start: u64, end: u64) -> Result<Opti
     Ok(None)
 }
 
-/// The position at which to continue after a page that began at `from`. It is always after `from` and before
-/// `end`; `None` if the scan is complete.
+/// The position at which to continue after a page that began at `from`. That position is always after `from`
+/// and before `end`. Returns `None` if the scan is complete.
 pub fn next_position(page: &KeysPage, from: u64, end: u64) -> Option<u64> {
     page.next.filter(|next| *next > from && *next < end)
 }
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn other_patterns_scan_all_slots() {
+    fn a_pattern_without_a_literal_hash_tag_needs_a_scan_of_all_slots() {
         for pattern in ["*", "{u*}x", "*{user}", "{}{a}*", "{user*", "user*", "x?{user}", "{us\\er}*"] {
             assert_eq!(range_of_pattern(pattern.as_bytes()), (0, RING_END), "{pattern}");
         }

@@ -33,6 +33,7 @@ pub async fn eval(cx: &CommandContext, args: &Arguments) -> CommandResult {
         .await)
 }
 
+/// Whether the name of the command in `args` is one of `names`.
 fn is_one_of(args: &Arguments, names: [&str; 2]) -> bool {
     names.iter().any(|name| is(args.get(0), name))
 }
@@ -117,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flush_takes_one_mode_at_most() {
+    fn flush_accepts_at_most_one_of_async_and_sync() {
         let check = |line: &str| check_mode(&line.split(' ').collect(), "no");
         for line in ["SCRIPT FLUSH", "SCRIPT FLUSH async", "FUNCTION FLUSH SYNC"] {
             assert_eq!(check(line), Ok(()), "{line}");

@@ -35,8 +35,8 @@ pub fn reset(log: &SlowLog) -> Reply {
     Reply::Ok
 }
 
-/// One entry as in Redis: ID, Unix time in seconds, duration in microseconds, arguments, client address and
-/// client name.
+/// Formats one entry with the same fields as Redis: ID, Unix time in seconds, duration in microseconds,
+/// arguments, client address and client name.
 fn entry(entry: SlowEntry) -> Reply {
     Reply::Array(vec![
         number(entry.id),
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_has_the_six_fields_of_redis() {
+    fn an_entry_has_the_same_six_fields_as_in_redis() {
         let Ok(Reply::Array(entries)) = run_get(&log(1), "SLOWLOG GET") else { panic!("expected an array") };
         assert_eq!(
             entries,

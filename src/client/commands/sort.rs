@@ -13,7 +13,8 @@ use crate::client::commands::{Arguments, CommandContext, CommandError, CommandRe
 use crate::client::footprint::Footprint;
 use crate::client::table;
 
-/// The maximum number of records that the lookups of `BY` and `GET` hold in memory at a time.
+/// The maximum number of lookups that are performed at a time, which limits the number of records in memory.
+/// A *lookup* is the read of a string or a hash field that the pattern of a `BY` or `GET` option names.
 const LOOKUPS_AT_ONCE: usize = 512;
 
 /// `SORT key [BY pattern] [LIMIT offset count] [GET pattern …] [ASC|DESC] [ALPHA] [STORE destination]`.

@@ -1,8 +1,8 @@
 //! The stream commands that the generic handler for collections, [`run`](super::collections::run), cannot
 //! execute, for example because they block or name several keys.
 //!
-//! `XREAD` and `XREADGROUP` read each of their streams independently, so a later stream may include entries
-//! that were added while an earlier one was being read.
+//! `XREAD` and `XREADGROUP` read each of their streams independently, so their reply is not a snapshot: the
+//! result for one stream may include entries that were added after another stream had already been read.
 
 use std::time::Duration;
 
@@ -19,8 +19,9 @@ use crate::client::commands::records::Records;
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 use crate::client::footprint::Footprint;
 
-/// Runs `XPENDING`, `XCLAIM` or `XAUTOCLAIM`. Unlike most commands on collections, their implementations
-/// receive the key name as the first argument, because their error messages include that name.
+/// Runs `XPENDING`, `XCLAIM` or `XAUTOCLAIM`. Unlike most commands on collections, these three need to know
+/// the name of their key, because their error messages include it. The name is therefore passed to their
+/// implementations as the first argument.
 pub async fn run_with_key_argument(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let (name, key) = (args.get(0), args.get(1));
     let argv: Vec<&[u8]> = args.from(1).collect();
@@ -50,14 +51,16 @@ pub async fn subcommand(cx: &CommandContext, args: &Arguments) -> CommandResult 
 pub async fn xread(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let argv: Vec<&[u8]> = args.from(1).collect();
     let request = StreamReadRequest::parse(&argv, false)?;
-    // The ID `$` (the stream's last entry) is resolved only once, so that every retry of a blocked client
-    // asks for the entries that follow the same entry.
+    // The ID `$` (the stream's last entry) is resolved to an actual ID only once, here. If it were resolved
+    // again each time a blocked command retries its read, the command would miss the entries that had been
+    // added meanwhile.
     let starts = check_streams(cx, &request, |stream, _, start| ReadStart::parse(stream, start)).await?;
     attempt_or_block(cx, args, &request, async || read_once(cx, &request, &starts).await).await
 }
 
 /// Calls `check_stream` for each stream of `request` with the stream, its key and its start ID, and collects
-/// the results.
+/// the results. The stream is passed as a [`KeyWriteSet`], because that is the type through which all
+/// commands access a collection, even those that only read.
 async fn check_streams<T>(
     cx: &CommandContext,
     request: &StreamReadRequest<'_>,
@@ -71,7 +74,8 @@ async fn check_streams<T>(
         .collect()
 }
 
-/// Runs `attempt` once or, if the command has `BLOCK`, until it returns a reply or the command times out.
+/// Runs `attempt` once. If the command has the `BLOCK` option, repeats `attempt` until it returns a reply or
+/// the command times out.
 async fn attempt_or_block(
     cx: &CommandContext,
     args: &Arguments,
@@ -133,9 +137,9 @@ async fn deliver_once(
     for (key, start) in &request.streams {
         let args = [key, group, consumer, &count, ack_mode, start];
         let entries = write(cx, key, b"xreadgroup", &args).await?;
-        // The group now considers new entries (`>`) delivered, and will not return them as new again. They
-        // are not counted against the memory budget, because an out-of-memory error here would keep the
-        // client from receiving them.
+        // With the ID `>`, the write above has marked the entries as delivered, so no later read with `>`
+        // will return them. Such entries are not counted against the memory budget, because an out-of-memory
+        // error here would keep the client from receiving them.
         if *start != b">" {
             footprint.add_value(cx, entries.memory_bytes())?;
         }
@@ -144,7 +148,8 @@ async fn deliver_once(
     Ok(by_key(found))
 }
 
-/// The reply that maps each key to its entries, omitting streams without any; `None` if none remain.
+/// The reply that maps each key to its entries, omitting the streams that have returned no entries. `None` if
+/// all streams are omitted.
 fn by_key(found: Vec<(&[u8], Reply)>) -> Option<Reply> {
     let found = found.into_iter().filter(|(_, entries)| *entries != Reply::Null);
     let found: Vec<(Reply, Reply)> = found.map(|(key, entries)| (Reply::bulk(key), entries)).collect();

@@ -1,7 +1,7 @@
 //! The longest common subsequence (LCS) of two strings, computed by dynamic programming as in Redis.
 //!
-//! If several subsequences have the same length, backtracking breaks ties in the same way as Redis, so the
-//! results are identical.
+//! If there are several longest common subsequences, backtracking breaks ties in the same way as in Redis, so
+//! Gyre returns the same one as Redis.
 
 /// A run of equal bytes, with its inclusive range in each of the two strings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,7 +102,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn the_example_from_the_redis_manual_gives_the_same_result() {
+    fn the_example_from_the_redis_manual_gives_the_documented_result() {
         let common = longest_common(b"ohmytext", b"mynewtext");
         assert_eq!(common.bytes, b"mytext");
         assert_eq!(
@@ -146,7 +146,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_result_is_common_and_longest(first in "[ab]{0,9}", second in "[abc]{0,9}") {
+        fn the_result_is_a_longest_common_subsequence(first in "[ab]{0,9}", second in "[abc]{0,9}") {
             let (first, second) = (first.as_bytes(), second.as_bytes());
             let common = longest_common(first, second);
             prop_assert!(is_subsequence(&common.bytes, first) && is_subsequence(&common.bytes, second));

@@ -17,7 +17,8 @@ use crate::config::Config;
 use crate::worker::mailbox::mailbox;
 use crate::worker::node::Node;
 
-/// A node without a cluster, and one connection to it from 10.0.0.1:5000 to 10.0.0.2:6379.
+/// A test client, together with the node to which it is connected. The node has no cluster, and the
+/// connection goes from 10.0.0.1:5000 to 10.0.0.2:6379.
 struct Client {
     node: Node,
     shared: SharedState,
@@ -85,7 +86,7 @@ impl Client {
 }
 
 #[test]
-fn replies_are_byte_for_byte_those_of_redis() {
+fn replies_match_redis_byte_for_byte() {
     for (line, reply) in [
         ("PING", "+PONG\r\n"),
         ("PING a", "$1\r\na\r\n"),
@@ -156,7 +157,7 @@ fn a_node_without_a_cluster_advertises_the_address_that_the_client_dialed() {
 }
 
 #[test]
-fn info_has_the_fields_that_drivers_read() {
+fn info_has_the_fields_that_client_libraries_read() {
     let mut client = Client::new();
     let info = client.info("");
     for field in [
@@ -184,7 +185,7 @@ fn info_has_the_fields_that_drivers_read() {
 }
 
 #[test]
-fn client_list_shows_the_callers_own_settings_as_they_are_now() {
+fn client_list_shows_the_current_settings_of_the_calling_client() {
     let mut client = Client::new();
     client.send("CLIENT SETNAME me");
     client.send("SELECT 4");
@@ -195,7 +196,7 @@ fn client_list_shows_the_callers_own_settings_as_they_are_now() {
 }
 
 #[test]
-fn every_immediate_command_handles_its_minimum_arity() {
+fn with_the_fewest_allowed_arguments_every_immediate_command_succeeds_or_returns_an_error_code() {
     for command in table::all().iter().filter(|command| matches!(command.handler, Handler::Immediate(_))) {
         let argument_count = command.arity.unsigned_abs() - command.name.split('|').count();
         let line = format!("{} {}", command.name.replace('|', " "), "x ".repeat(argument_count));

@@ -54,7 +54,7 @@ pub async fn exists(cx: &CommandContext, key: &[u8]) -> Result<bool, CommandErro
 }
 
 /// Reads the string at `key` in the connection's database, and calls `inspect` with it. If the string is
-/// stored in chunks, they are not concatenated, because `inspect` may need only a few of them.
+/// stored in chunks, the chunks are not concatenated, because `inspect` may need only a few of them.
 pub async fn with_text<R>(
     cx: &CommandContext,
     key: &[u8],
@@ -78,7 +78,7 @@ pub async fn rmw(cx: &CommandContext, key: &[u8], rmw: Rmw<'_>) -> CommandResult
     })
 }
 
-/// Runs a read-modify-write on `key`, and returns 1 if it has changed the key, and 0 otherwise.
+/// Runs a read-modify-write on `key`, and returns the number of keys that it has changed: 1 or 0.
 pub async fn rmw_count(cx: &CommandContext, key: &[u8], rmw: Rmw<'_>) -> Result<i64, CommandError> {
     Ok(match cx.rmw(cx.db(), key, &rmw).await? {
         RmwReply::Integer(number) => number,

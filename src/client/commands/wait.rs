@@ -1,9 +1,9 @@
 //! `WAIT` and `WAITAOF`, which report how many replicas have this connection's writes.
 //!
-//! The connection keeps a [*receipt*](gyre_cluster::receipt) for each write, which states how many replicas
-//! had acknowledged the write when the receipt was issued. The worker that coordinated the write counts later
-//! acknowledgments in a table, its *ledger*. These commands poll the ledgers to bring the receipts up to
-//! date.
+//! The connection keeps a [*receipt*](gyre_cluster::receipt) for each write. A receipt states how many
+//! replicas had acknowledged the write when the receipt was issued. The worker that coordinated the write
+//! counts later acknowledgments in a table, its *ledger*. `WAIT` and `WAITAOF` poll the ledgers to bring the
+//! receipts up to date.
 
 use std::time::Duration;
 
@@ -17,17 +17,17 @@ use crate::client::commands::{Arguments, CommandContext, CommandError, CommandRe
 use crate::client::connection::Connection;
 use crate::client::rpc;
 
-/// The first and the longest pause between two queries of a ledger. Each pause is twice as long as the one
-/// before.
+/// The pause between two queries of a ledger starts at `POLL_PAUSE_MIN`, and doubles after each query until
+/// it reaches `POLL_PAUSE_MAX`.
 const POLL_PAUSE_MIN: Duration = Duration::from_millis(1);
 const POLL_PAUSE_MAX: Duration = Duration::from_millis(16);
-/// How long WAIT waits for a ledger's current acknowledgment count if the receipts already show as many
-/// replicas as the client has asked for.
+/// If the receipts already show as many replicas as the client has asked for, `WAIT` still queries each
+/// ledger once, so that it can report an up-to-date count. This is the time limit for that query.
 const OPTIONAL_REFRESH_TIMEOUT: Duration = Duration::from_millis(10);
 
-/// `WAIT replicas milliseconds`: waits until that many replicas have every write of this connection, and
-/// returns how many do. The count includes this node if it is one of the replicas, whereas Redis does not
-/// count its master.
+/// `WAIT replicas milliseconds`: waits until the given number of replicas have acknowledged every write of
+/// this connection, and returns the number of replicas that have done so. The count includes this node if it
+/// is one of the replicas, whereas Redis does not count its master.
 pub async fn wait(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let wanted = integer(args.get(1)).ok_or(CommandError::NOT_AN_INTEGER)?;
     let time_limit = parse_timeout(args.get(2))?;
@@ -36,8 +36,9 @@ pub async fn wait(cx: &CommandContext, args: &Arguments) -> CommandResult {
 }
 
 /// `WAITAOF local replicas milliseconds`: returns whether this node has synced its write-ahead log to disk,
-/// and how many other replicas have synced this connection's writes. An acknowledgment implies a sync only
-/// with `appendfsync always`, so with other settings no replica is counted.
+/// and how many other replicas have synced this connection's writes. Only with `appendfsync always` does a
+/// replica sync a write before acknowledging it. With any other value of that setting, the reported number of
+/// replicas is therefore 0.
 pub async fn waitaof(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let local = integer(args.get(1)).ok_or(CommandError::NOT_AN_INTEGER)?;
     if !(0..=1).contains(&local) {
@@ -64,31 +65,32 @@ fn parse_timeout(text: &[u8]) -> Result<Option<Duration>, CommandError> {
     Ok((millis > 0).then(|| Duration::from_millis(millis)))
 }
 
-/// How many replicas have acknowledged the least replicated write of this connection. Returns when that count
-/// reaches `wanted`, or after `time_limit`, but at the latest when no more acknowledgments can arrive. If the
-/// connection has not written anything, returns the number of live replicas.
+/// Returns the lowest number of replicas that have acknowledged any one write of this connection. Waits until
+/// that number reaches `wanted` or `time_limit` has passed, but never for longer than twice the request
+/// timeout, after which no more acknowledgments can arrive. If the connection has not written anything,
+/// returns the number of live replicas.
 async fn wait_for_acknowledgments(cx: &CommandContext, wanted: usize, time_limit: Option<Duration>) -> usize {
-    // The result is 0 in two cases: inside a transaction that has written something, because those writes are
-    // not replicated yet, and in a script that was forwarded from another node, because the receipts are with
-    // the client's connection on that node.
+    // Return 0 at once in two cases. The first is a transaction that has written something, because its
+    // writes are not replicated yet. The second is a script that was forwarded from another node, because the
+    // receipts are stored in the client's connection, which is on that other node.
     let has_uncommitted =
-        cx.transaction().is_some_and(|own| own.write_set.borrow().written().next().is_some());
-    let Some(own) = cx.connection().filter(|_| !has_uncommitted) else { return 0 };
+        cx.transaction().is_some_and(|txn| txn.write_set.borrow().written().next().is_some());
+    let Some(client) = cx.connection().filter(|_| !has_uncommitted) else { return 0 };
     let ack_timeout = Duration::from_millis(cx.node().config.load().request_timeout_ms.saturating_mul(2));
     let deadline = Instant::now() + time_limit.unwrap_or(ack_timeout).min(ack_timeout);
-    let count = || own.session.borrow().acknowledgments.count().unwrap_or_else(|| live_replicas(cx));
+    let count = || client.session.borrow().acknowledgments.count().unwrap_or_else(|| live_replicas(cx));
     let _blocked = (count() < wanted).then(|| cx.shared().count_blocked_client());
-    let ledgers = own.session.borrow().acknowledgments.ledgers();
-    join_all(ledgers.into_iter().map(|ledger| timeout_at(deadline, poll(cx, &own, ledger, wanted)))).await;
-    while count() < wanted && Instant::now() < deadline && !own.is_closed() {
+    let ledgers = client.session.borrow().acknowledgments.ledgers();
+    join_all(ledgers.into_iter().map(|ledger| timeout_at(deadline, poll(cx, &client, ledger, wanted)))).await;
+    while count() < wanted && Instant::now() < deadline && !client.is_closed() {
         let _ = timeout_at(deadline, sleep(POLL_PAUSE_MAX)).await;
     }
     count()
 }
 
 /// Refreshes the receipts that `connection` has from `ledger`, until they show `wanted` acknowledgments or
-/// their counts can no longer rise. Each ledger is polled separately, so that an unresponsive node does not
-/// delay the others.
+/// their counts can no longer rise. Each ledger is polled separately, so that a ledger on an unresponsive
+/// node does not delay the polling of the other ledgers.
 async fn poll(cx: &CommandContext, connection: &Connection, ledger: LedgerId, wanted: usize) {
     let pending = || connection.session.borrow().acknowledgments.of_ledger(ledger);
     let is_enough = || pending().count().is_none_or(|acked| acked >= wanted);

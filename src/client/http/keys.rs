@@ -25,9 +25,11 @@ use crate::client::footprint::OUT_OF_MEMORY;
 /// The header with the causal context, which a GET returns and the client sends back with a later write (see
 /// [`crate::client::commands::siblings`]).
 const CONTEXT_HEADER: HeaderName = HeaderName::from_static("gyre-context");
-/// The maximum number of scans of the cluster's keys for one `GET /kv` request. It bounds the work if few
-/// keys match the `prefix` parameter.
+/// The maximum number of pages of keys that one `GET /kv` request reads from the replicas. The request keeps
+/// reading pages until it has enough keys that match the `prefix` parameter, so this limit bounds the work if
+/// few keys match.
 const SCANS_MAX: usize = 10;
+/// The `Content-Type` with which stored values are returned.
 const VALUE_TYPE: &str = "application/octet-stream";
 
 impl Caller<'_> {
@@ -232,7 +234,8 @@ async fn delete<B>(caller: &Caller<'_>, request: &Request<B>, key: &[u8]) -> Res
     }
 }
 
-/// The causal context in the `Gyre-Context` header of a write, validated and decoded.
+/// Validates and decodes the causal context in the `Gyre-Context` header of a write. Returns `None` if there
+/// is no such header.
 fn context<B>(
     cx: &CommandContext,
     request: &Request<B>,

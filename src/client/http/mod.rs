@@ -1,8 +1,8 @@
 //! The HTTP server: the web [`page`], `/kv` for keys, `/metrics` for Prometheus, and `/healthz` for load
 //! balancers and probes.
 //!
-//! A worker serves HTTP connections alongside its Redis clients, with the same coordinator. [`request`]
-//! parses a request, [`keys`] executes it, and [`problem`] formats errors.
+//! A worker serves HTTP connections alongside its Redis clients, and uses the same coordinator for both.
+//! [`request`] parses a request, [`keys`] executes it, and [`problem`] formats errors.
 
 mod keys;
 mod page;
@@ -98,7 +98,7 @@ pub async fn serve(
     });
     let mut server = http1::Builder::new();
     server.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).half_close(true);
-    // Without `writev` hyper copies each body into a buffer of its own, which the memory budget does not
+    // Without `writev`, hyper copies each body into a buffer of its own, which the memory budget does not
     // count.
     server.max_buf_size(HEAD_BYTES_MAX).writev(true);
     let mut stream = TimeoutStream::new(stream);
@@ -166,8 +166,9 @@ impl HttpSession {
     }
 
     /// Responds to `GET /metrics`. The metrics are rendered on Tokio's pool of blocking threads, so that the
-    /// worker's clients are not delayed. Only one request is rendered at a time: this endpoint needs no
-    /// authentication, so anyone could otherwise occupy the whole pool, which disk reads need too.
+    /// worker's clients are not delayed. Each worker renders the metrics for only one request at a time. This
+    /// endpoint needs no authentication, so without that limit anyone could occupy all threads of the pool,
+    /// and so block the disk reads that run on the same pool.
     async fn metrics(&self) -> HttpResponse {
         let render_metrics = Arc::clone(&self.render_metrics);
         let guard = Arc::clone(&self.connections.http.render_lock).lock_owned().await;
@@ -216,7 +217,8 @@ impl HttpSession {
         };
         let user = user.ok_or_else(Problem::unauthorized)?;
         // Protects against DNS rebinding: a malicious page can point its own domain at this node, and the
-        // browser would then let it read the responses as same-origin.
+        // browser would then treat the node's responses as same-origin and let the page read them. Such a
+        // request has the attacker's domain in its `Host` header.
         let host =
             request.headers().get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
         let is_passwordless =

@@ -10,10 +10,12 @@ use hyper::{Response, StatusCode};
 use super::HttpResponse;
 use crate::client::commands::CommandError;
 
+/// An HTTP error response, which RFC 9457 calls a *problem*.
 #[derive(Debug)]
 pub struct Problem {
     pub status: StatusCode,
     detail: String,
+    /// An additional header for the response, such as `Retry-After`.
     header: Option<(HeaderName, &'static str)>,
 }
 

@@ -38,12 +38,13 @@ pub struct QueryParams {
 /// The precondition of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Precondition {
+    /// The request has no precondition, so the write is always executed.
     Always,
-    /// `If-None-Match: *`.
+    /// `If-None-Match: *`: the key must not exist.
     Absent,
-    /// `If-Match: *`.
+    /// `If-Match: *`: the key must exist.
     Present,
-    /// `If-Match` with an entity tag.
+    /// `If-Match` with an entity tag (ETag): the key must still have this version.
     Unchanged(Version),
 }
 
@@ -78,6 +79,8 @@ impl QueryParams {
         Ok(params)
     }
 
+    /// Sets the parameter `name` to `value`. `text` is the same value as a string. Returns `None` if the name
+    /// or the value is invalid.
     fn set(&mut self, name: &str, text: &str, value: &[u8]) -> Option<()> {
         match name {
             "consistency" => {
@@ -111,6 +114,7 @@ impl QueryParams {
     }
 }
 
+/// A description of the valid values of the parameter `name`, for error messages.
 fn expected(name: &str) -> &'static str {
     match name {
         "consistency" => "one, quorum or all",
@@ -129,7 +133,7 @@ pub fn percent_decoded(text: &str) -> Cow<'_, [u8]> {
     percent_decode(text.as_bytes()).into()
 }
 
-/// The entity tag of `version`.
+/// The entity tag (ETag) of a value with this `version`.
 pub fn etag(version: Version) -> String {
     format!("\"{:016x}{:016x}\"", version.hlc.0, version.node)
 }
@@ -145,7 +149,7 @@ fn parse_etag(etag: &str) -> Option<Version> {
 }
 
 /// Whether `If-None-Match` is `*` or lists the ETag of `current`, which means that the client's cached value
-/// is current.
+/// is up to date.
 pub fn is_not_modified(headers: &HeaderMap, current: Version) -> bool {
     let etags = headers.get(header::IF_NONE_MATCH).and_then(|etags| etags.to_str().ok()).unwrap_or_default();
     etags
@@ -245,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn etags_round_trip_to_versions() {
+    fn an_etag_identifies_its_version_in_conditional_requests() {
         let current = Version { hlc: Hlc(u64::MAX - 1), node: 7 };
         assert_eq!(parse_etag(&etag(current)), Some(current));
         for etag in

@@ -1,4 +1,5 @@
-//! Histograms of command durations, with a relative error of at most one eighth.
+//! Histograms of command durations, in which a reported duration exceeds the actual one by at most one
+//! eighth.
 
 use histogram::{AtomicHistogram, Config, Histogram};
 use serde::{Deserialize, Serialize};
@@ -22,8 +23,8 @@ impl DurationRecorder {
     /// Records one duration.
     #[inline]
     pub fn record(&self, micros: u64) {
-        // Queries ask how many durations were at most 2^k, but the histogram's buckets end at 2^k - 1.
-        // Storing each duration minus one makes the two bounds coincide.
+        // Queries ask how many durations were at most 2^k microseconds, but the histogram's buckets end at
+        // 2^k - 1. Storing each duration minus one makes the two bounds coincide.
         let value = micros.saturating_sub(1).min(u64::from(u32::MAX));
         self.0.increment(value).expect("the histogram covers the range of u32");
     }
@@ -46,8 +47,8 @@ impl Default for DurationHistogram {
 }
 
 /// The serialized form: the count of each bucket. The histograms that nodes exchange cover only the calls of
-/// the last few seconds, so a count fits in a `u32`. That limit also keeps the receiver from overflowing a
-/// `u64` when it adds up the counts.
+/// the last few seconds, so a count fits in a `u32`. Because each count is limited to a `u32`, the node that
+/// receives the histograms also cannot overflow a `u64` when it adds up the counts.
 impl From<DurationHistogram> for Vec<u32> {
     fn from(durations: DurationHistogram) -> Vec<u32> {
         durations.0.as_slice().iter().map(|count| u32::try_from(*count).unwrap_or(u32::MAX)).collect()
@@ -114,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_are_the_nearest_rank() {
+    fn quantiles_are_computed_by_the_nearest_rank_method() {
         let durations = histogram_of(&[1, 2, 3, 4, 5, 6, 7, 8, 8, 1000]);
         assert_eq!(durations.quantile(0.5), 5);
         assert_eq!(durations.quantile(0.9), 8);
@@ -123,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_are_at_most_an_eighth_above_their_values() {
+    fn a_reported_quantile_exceeds_the_actual_duration_by_at_most_an_eighth() {
         for micros in (9_u64..1_000_000).step_by(997) {
             let reported = histogram_of(&[micros]).quantile(1.0);
             assert!(
@@ -134,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn powers_of_two_are_cumulative_and_end_with_all_values() {
+    fn the_counts_by_power_of_two_are_cumulative_and_the_last_one_includes_all_durations() {
         assert_eq!(
             histogram_of(&[0, 1, 2, 3, 1024, 1025]).powers_of_two(),
             [(1, 2), (2, 3), (4, 4), (1024, 5), (2048, 6)]

@@ -24,7 +24,7 @@ pub struct LatencyEvent {
     pub max_ms: u64,
 }
 
-/// The latency spikes of a node. Recording an event takes the lock only if the event's duration reaches
+/// The latency spikes of a node. Recording an event locks the mutex only if the event's duration reaches
 /// `latency-monitor-threshold`.
 #[derive(Debug, Default)]
 pub struct LatencyMonitor {
@@ -32,8 +32,9 @@ pub struct LatencyMonitor {
 }
 
 impl LatencyMonitor {
-    /// Records an event that took `micros`, if that reaches `threshold_ms` (0 disables the monitor). The
-    /// event names in use are `command` and `commit`.
+    /// Records an event that took `micros` microseconds, if that duration is at least `threshold_ms`
+    /// milliseconds. A threshold of 0 disables the monitor. The event names in use are `command` and
+    /// `commit`.
     #[inline]
     pub fn record(&self, threshold_ms: u64, event: &'static str, micros: u64, unix_seconds: u64) {
         if threshold_ms > 0 && micros >= threshold_ms.saturating_mul(1000) {
@@ -73,8 +74,8 @@ impl LatencyMonitor {
         event.map(|(_, event)| event.spikes.iter().copied().collect()).unwrap_or_default()
     }
 
-    /// LATENCY RESET: removes the events in `names`, or all events if it is empty. Returns the number
-    /// removed.
+    /// LATENCY RESET: removes the events in `names`, or all events if `names` is empty. Returns the number of
+    /// removed events.
     pub fn reset(&self, names: &[&[u8]]) -> usize {
         let mut events = self.events.lock();
         let before = events.len();
@@ -82,7 +83,8 @@ impl LatencyMonitor {
         before - events.len()
     }
 
-    /// LATENCY DOCTOR: a human-readable report. `threshold_ms` is `latency-monitor-threshold`.
+    /// LATENCY DOCTOR: a human-readable report. `threshold_ms` is the value of the setting
+    /// `latency-monitor-threshold`.
     pub fn doctor(&self, threshold_ms: u64) -> String {
         let events = self.events.lock();
         if threshold_ms == 0 && events.is_empty() {
@@ -144,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn reset_clears_the_named_events_or_all() {
+    fn reset_clears_the_named_events_or_all_events_if_none_is_named() {
         let monitor = LatencyMonitor::default();
         monitor.record(1, "commit", 2000, 1);
         monitor.record(1, "command", 2000, 1);

@@ -1,8 +1,9 @@
 //! Counters and histograms of a node.
 //!
-//! Each worker updates its own counters, without locks or lookups. Readers (INFO, LATENCY, `/metrics`) sum
-//! them over all workers. Counters are monotonic, as Prometheus expects: CONFIG RESETSTAT only records a
-//! baseline, which INFO subtracts and `/metrics` ignores.
+//! Each worker updates its own counters, without taking a lock or searching for the counter by name. Readers
+//! (INFO, LATENCY, `/metrics`) sum them over all workers. Counters are monotonic, as Prometheus expects:
+//! CONFIG RESETSTAT does not reset them, but records their current values as a *baseline*. INFO subtracts the
+//! baseline, and `/metrics` ignores it.
 
 mod durations;
 pub mod latency;
@@ -22,12 +23,13 @@ pub use durations::DurationHistogram;
 use durations::DurationRecorder;
 use latency::LatencyMonitor;
 
-/// Maximum number of distinct error codes in INFO, as in Redis. Once it is reached, new codes are not
-/// counted, except for those in [`SERVER_ERROR_CODES`].
+/// The maximum number of distinct error codes in INFO, as in Redis. An error's *code* is its first word. Once
+/// the limit is reached, errors with new codes are not counted, except for those in [`SERVER_ERROR_CODES`].
 const ERROR_CODES_MAX: usize = 128;
-/// The maximum length of an error code. A longer code, which only a script can produce, is truncated.
+/// The maximum length of an error code. A longer code, which only a Lua script can produce, is truncated.
 const ERROR_CODE_CHARS_MAX: usize = 32;
-/// The error codes that the server itself produces. Scripts can reply with any other text.
+/// The error codes that the server itself produces. A script can also return errors with arbitrary codes of
+/// its own.
 const SERVER_ERROR_CODES: &[&str] = &[
     "BADCONTEXT",
     "BUSYGROUP",
@@ -141,7 +143,8 @@ pub struct WorkerMetrics {
     not_sync: PhantomData<Cell<()>>,
 }
 
-/// Adds to a counter that only one thread writes. A plain load and store avoids a locked instruction.
+/// Adds to a counter that only one thread writes. With a single writer, a plain load and store is enough, and
+/// is cheaper than an atomic `fetch_add`.
 #[inline]
 fn add(counter: &AtomicU64, amount: u64) {
     counter.store(counter.load(Ordering::Relaxed).wrapping_add(amount), Ordering::Relaxed);
@@ -212,10 +215,12 @@ impl Metrics {
         }
     }
 
-    /// Returns the handle through which worker `index` updates its counters. It can be claimed only once.
+    /// Returns the handle through which worker `index` updates its counters. Each worker's handle can be
+    /// claimed only once.
     ///
     /// # Panics
-    /// If the worker does not exist or has already claimed its counters: two writers would lose counts.
+    /// If the worker does not exist, or has already claimed its handle. With two handles, two threads could
+    /// write to the same counter and overwrite each other's increments.
     pub fn worker(&self, index: usize) -> WorkerMetrics {
         let counters = self.per_worker.get(index).expect("every worker has counters");
         let is_claimed = counters.is_claimed.swap(true, Ordering::AcqRel);
@@ -284,7 +289,8 @@ impl Metrics {
         }
     }
 
-    /// The numbers of expired and of evicted keys since the last CONFIG RESETSTAT.
+    /// The number of keys that have expired, and the number that have been evicted, since the last CONFIG
+    /// RESETSTAT.
     pub fn expired_and_evicted(&self, ControlStatus { sweep, eviction, .. }: &ControlStatus) -> (u64, u64) {
         let baseline = self.reset_baseline.lock();
         (
@@ -293,8 +299,8 @@ impl Metrics {
         )
     }
 
-    /// The per-second rates, averaged over the time since the previous computation. If that was less than a
-    /// second ago, returns the previous result. `now_ms` may come from any monotonic clock.
+    /// The per-second rates, averaged over the time since the previous computation. If that computation was
+    /// less than a second ago, returns the previous result. `now_ms` may come from any monotonic clock.
     pub fn rates(&self, now_ms: u64) -> ClientRates {
         let mut last = self.rates.lock();
         let (earlier_ms, earlier, rates) = *last;
@@ -455,7 +461,7 @@ mod tests {
         metrics.rates(10_000);
         (0..50).for_each(|_| worker.record(command("get"), 1));
         worker.add_bytes_in(4096);
-        assert_eq!(metrics.rates(10_999), ClientRates::default(), "too soon");
+        assert_eq!(metrics.rates(10_999), ClientRates::default(), "less than a second has passed");
         let rates = metrics.rates(12_000);
         assert_eq!(rates, ClientRates { commands: 25, bytes_in: 2048, bytes_out: 0 });
         assert_eq!(metrics.rates(12_100), rates);

@@ -2,8 +2,8 @@
 //! node, `GYRE ALL` runs a diagnostic command on each node, and [`monitor`] streams the commands that all
 //! nodes receive.
 //!
-//! The node that receives the request queries all others over the existing peer links. Data is collected only
-//! on demand.
+//! The node that receives the request queries all other nodes over the existing peer links. Data is collected
+//! only on demand.
 
 pub mod monitor;
 pub mod overview;
@@ -27,11 +27,11 @@ use crate::worker::Worker;
 pub const MONITORING_RPC: &[u8] = b"monitoring";
 /// Requests the node's [`report`].
 const REPORT_REQUEST: &[u8] = b"report";
-/// Asks the node to run a command for `GYRE ALL`. The further arguments are the RESP version of the reply,
-/// and the command.
+/// Asks the node to run a command for `GYRE ALL`. The remaining arguments are the RESP version in which to
+/// encode the reply, followed by the command and its arguments.
 const COMMAND_REQUEST: &[u8] = b"command";
 /// Requests the output lines that the node has buffered for a `MONITOR` client. The next argument is that
-/// client's monitor ID.
+/// client's monitor ID, a random number that identifies the client to all nodes.
 const LINES_REQUEST: &[u8] = b"lines";
 
 /// How long to wait for a node's response.

@@ -1,9 +1,10 @@
 //! `MONITOR`: streams the commands that the clients of all nodes send.
 //!
-//! A *monitor* is a client that has sent `MONITOR`, and its output has one *line* per command. The monitor's
-//! node polls every node for new lines, and each node buffers lines for every monitor on whose behalf it was
-//! polled recently. Monitors therefore need not register or unregister, even when nodes join or restart. The
-//! lines are not sent by pub/sub, because any client that may subscribe to `*` could then read the commands.
+//! A *monitor* is a client that has sent `MONITOR`, and its output has one *line* per command. The node to
+//! which the monitor is connected polls every node for new lines. Each poll includes a random *monitor ID*. A
+//! node starts to buffer lines for a monitor when it first sees that ID, and stops when the polls stop.
+//! Monitors therefore need not register or unregister, even when nodes join or restart. The lines are not
+//! sent by pub/sub, because any client that may subscribe to `*` could then read the commands.
 
 use std::collections::HashMap;
 use std::fmt::Display;
@@ -24,14 +25,15 @@ use crate::worker::Tick;
 use crate::worker::node::{Node, wall_us};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// A monitor's buffer is freed if it has not been polled for this long. The timeout is generous, because each
-/// poll waits for the responses of all nodes, so one slow node delays the next poll of all others.
+/// A node frees a monitor's buffer if it has received no poll for that monitor for this long. The timeout is
+/// generous, because the next poll is sent only after all nodes have responded or timed out. One slow node
+/// therefore lengthens the time between polls for all nodes.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Once a monitor's buffer has this size, the lines of further commands are dropped, and only their number is
 /// reported.
 const BUFFER_BYTES_MAX: usize = 1 << 20;
 
-/// The buffers of the monitors that poll this node, by monitor ID.
+/// The lines that this node has buffered for each monitor, by monitor ID.
 #[derive(Default)]
 pub struct Monitors {
     /// Whether there are any monitors. If there are none, commands need not lock `buffers`.
@@ -127,7 +129,8 @@ async fn fetch_lines(cx: &CommandContext, monitor_id: u64) -> Vec<u8> {
 }
 
 impl Session {
-    /// Dispatches a request, and reports it to the monitors if it has started.
+    /// Tries to start a request, and reports it to the monitors if the request did start. A request that has
+    /// to wait is reported on the later attempt that starts it.
     #[inline]
     pub(in crate::client) fn dispatch_monitored(&mut self, args: Args<'_>, tick: &mut Tick<'_>) -> Dispatch {
         let dispatch = self.dispatch(args, tick);
@@ -178,13 +181,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_with_any_bytes_is_escaped_to_one_line() {
+    fn special_bytes_are_escaped_so_that_a_command_takes_one_line() {
         let line = line(7_000_042, 3, "a:1", &[b"get".into(), b"'\"\\\r\n\xff".into()]);
         assert_eq!(line.strip_suffix(b"\r\n").unwrap(), br#"+7.000042 [3 a:1] "get" "'\"\\\r\n\xff""#);
     }
 
     #[test]
-    fn the_buffer_is_bounded_and_is_freed_when_its_monitor_is_idle() {
+    fn the_buffer_is_bounded_and_is_freed_when_the_polls_stop() {
         let (monitors, now) = (Monitors::default(), MonoMicros(0));
         monitors.swap_buffer(b"m", now);
         (0..5).for_each(|_| monitors.add(&vec![b'x'; BUFFER_BYTES_MAX / 2], now));

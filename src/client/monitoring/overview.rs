@@ -15,14 +15,15 @@ use crate::client::metrics::DurationHistogram;
 use crate::client::{health, table};
 use crate::worker::node::Node;
 
-/// How many hot keys and slow commands are shown.
+/// The maximum length of the list of hot keys, and of the list of slow commands.
 const ENTRIES_MAX: usize = 10;
 
 /// A snapshot of the cluster.
 #[derive(Default, Serialize, Deserialize)]
 pub struct Overview {
+    /// The name of the cluster.
     pub cluster: String,
-    /// The health state of the queried node, which `reason` explains.
+    /// The health state of the node that has assembled this overview. `reason` explains that state.
     pub state: String,
     pub reason: String,
     pub warnings: Vec<String>,
@@ -53,11 +54,11 @@ pub struct NodeOverview {
     pub state: String,
     /// The percentage of slots for which the node is a replica.
     pub ownership_percent: f64,
-    /// The percentage of its new data that the node has received in the current ring transition; `None` if it
-    /// has nothing left to receive.
+    /// How much the node has received so far, as a percentage of all the data that the current ring
+    /// transition moves to it. `None` if the node has nothing left to receive.
     pub streamed_percent: Option<u64>,
     pub traffic: TrafficStats,
-    /// `None` if the node has not responded.
+    /// The node's resource usage and replication backlog; `None` if the node has not responded.
     pub load: Option<NodeLoad>,
 }
 
@@ -139,7 +140,7 @@ impl NodeOverview {
 
 impl TrafficStats {
     /// Sums the rates, and computes the percentiles from the merged histograms, because percentiles cannot be
-    /// added. Blocking commands, which wait on purpose, are excluded from the percentiles.
+    /// added. Commands that wait on purpose, such as `BLPOP` and `WAIT`, are excluded from the percentiles.
     fn aggregate<'a>(all: impl IntoIterator<Item = &'a CommandTraffic>) -> TrafficStats {
         let (mut sum, mut durations) = (TrafficStats::default(), DurationHistogram::default());
         for calls in all {

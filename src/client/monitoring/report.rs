@@ -50,10 +50,11 @@ pub struct NodeLoad {
     /// The size of SST files and memtables, which approximates the disk usage.
     pub data_bytes: u64,
     pub disk_free_bytes: u64,
-    /// The number of hints: a key counts once for each replica that has missed a write to it.
+    /// The number of hints that the node holds. A key counts once for each replica that has missed a write to
+    /// it.
     pub hints: u64,
-    /// The time since the least recently repaired slot completed anti-entropy; `None` if there are no other
-    /// replicas.
+    /// The time since anti-entropy last completed for the node's least recently repaired slot; `None` if the
+    /// node shares no slot with a peer.
     pub repair_age_seconds: Option<u64>,
 }
 
@@ -189,7 +190,8 @@ impl Sample {
     }
 }
 
-/// Escapes a client's bytes, so that they are safe to print on a terminal.
+/// Escapes bytes that a client has supplied, such as a key name, so that they are safe to print on a
+/// terminal.
 fn printable(bytes: &[u8]) -> String {
     let chunks = bytes.utf8_chunks();
     chunks

@@ -72,7 +72,7 @@ fn replies_are_sent_in_request_order() {
 }
 
 #[test]
-fn messages_keep_their_order_around_a_reply_and_long_ones_are_shared() {
+fn pubsub_messages_are_ordered_relative_to_replies_and_long_messages_are_not_copied_at_once() {
     let (short, long) = (Bytes::from_static(b">m"), Bytes::from(vec![b'>'; SHARED_BYTES_MIN + 1]));
     let mut pipeline = pipeline();
     pipeline.write_message(&short, Resp::Two, false);
@@ -102,7 +102,7 @@ fn a_read_waits_only_for_writes_to_the_same_key() {
 }
 
 #[test]
-fn increments_overlap_and_other_read_modify_writes_wait() {
+fn increments_of_one_key_may_run_concurrently_but_other_read_modify_writes_may_not() {
     let mut pipeline = pipeline();
     let add = pipeline.begin(pending(1, Access::Add));
     assert!(pipeline.may_start(1, Access::Add));
@@ -113,7 +113,7 @@ fn increments_overlap_and_other_read_modify_writes_wait() {
 }
 
 #[test]
-fn a_barrier_runs_alone() {
+fn no_command_starts_while_a_barrier_is_in_flight() {
     let mut pipeline = pipeline();
     let barrier = pipeline.begin(pending(0, Access::Barrier));
     assert!(!pipeline.may_start(1, Access::Read));
@@ -132,7 +132,7 @@ fn the_number_of_commands_in_flight_is_bounded() {
 }
 
 #[test]
-fn no_command_begins_while_replies_wait_for_the_client() {
+fn no_command_starts_while_the_unsent_output_is_at_its_limit() {
     let mut pipeline = pipeline();
     pipeline.write_immediate(|out| out.resize(REPLY_BYTES_MAX, b'x'));
     assert!(!pipeline.has_capacity());
@@ -141,7 +141,7 @@ fn no_command_begins_while_replies_wait_for_the_client() {
 }
 
 #[test]
-fn no_command_begins_while_replies_wait_for_an_earlier_one() {
+fn no_command_starts_while_too_many_replies_are_queued_behind_an_unfinished_command() {
     let mut pipeline = pipeline();
     let first = pipeline.begin(pending(1, Access::Read));
     while pipeline.has_capacity() {
@@ -154,7 +154,7 @@ fn no_command_begins_while_replies_wait_for_an_earlier_one() {
 }
 
 #[test]
-fn replies_are_expected_to_be_as_long_as_the_last_ones() {
+fn the_expected_reply_size_follows_the_sizes_of_recent_replies() {
     let mut pipeline = pipeline();
     let mut read = || {
         let sequence =
@@ -179,7 +179,7 @@ fn replies_are_expected_to_be_as_long_as_the_last_ones() {
 }
 
 #[test]
-fn an_unknown_or_completed_command_gets_no_second_reply() {
+fn completing_an_unknown_or_already_completed_command_has_no_effect() {
     let mut pipeline = pipeline();
     pipeline.begin(pending(1, Access::Read));
     let second = pipeline.begin(pending(2, Access::Read));

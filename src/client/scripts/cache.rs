@@ -4,10 +4,11 @@ use gyre_scripting::{ScriptSource, Sha};
 use gyre_storage::Hlc;
 use lru::LruCache;
 
-/// The maximum number of scripts from EVAL that a node keeps, as in Redis 7.4.
+/// The maximum number of scripts that a node caches because clients sent them with EVAL. Redis 7.4 has the
+/// same limit.
 pub const EVALUATED_MAX: usize = 500;
 /// The maximum total size of the scripts in each of the cache's two partitions. One partition holds the
-/// scripts from EVAL, and the other holds those from SCRIPT LOAD.
+/// scripts that clients sent with EVAL, and the other holds those that they sent with SCRIPT LOAD.
 const PARTITION_BYTES_MAX: usize = 64 << 20;
 
 /// The command with which a client sent a script.
@@ -25,12 +26,13 @@ pub enum Provenance {
 pub struct ScriptCache {
     evaluated: Partition,
     loaded: Partition,
-    /// The time of the latest SCRIPT FLUSH that this cache reflects.
+    /// The time of the latest SCRIPT FLUSH that has been applied to this cache.
     flushed_at: Hlc,
     /// How many scripts from EVAL have been evicted.
     evictions: u64,
 }
 
+/// The cached scripts of one [`Provenance`], and their total size.
 struct Partition {
     sources: LruCache<Sha, ScriptSource>,
     bytes: usize,
@@ -48,14 +50,15 @@ impl Default for ScriptCache {
 }
 
 impl ScriptCache {
-    /// Empties the cache, unless it already reflects the SCRIPT FLUSH at `flushed_at`.
+    /// Applies the SCRIPT FLUSH that ran at the time `flushed_at` by emptying the cache. Does nothing if that
+    /// flush or a later one has already been applied.
     pub fn apply_flush(&mut self, flushed_at: Hlc) {
         if self.flushed_at < flushed_at {
             *self = ScriptCache { flushed_at, evictions: self.evictions, ..ScriptCache::default() };
         }
     }
 
-    /// The time of the latest SCRIPT FLUSH that this cache reflects.
+    /// The time of the latest SCRIPT FLUSH that has been applied to this cache.
     pub fn flushed_at(&self) -> Hlc {
         self.flushed_at
     }
@@ -133,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn eval_evicts_the_least_recently_used_script_and_never_a_loaded_one() {
+    fn eval_evicts_the_least_recently_used_script_but_never_one_from_script_load() {
         let mut cache = ScriptCache::default();
         let (loaded, busy, idle) = (script(0, 0), script(1, 0), script(2, 0));
         cache.insert(&loaded, Provenance::Evaluated, Hlc(0));

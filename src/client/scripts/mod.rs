@@ -1,8 +1,9 @@
 //! Storage and execution of Lua scripts and functions.
 //!
-//! Every script is part of a transaction, and [`runner`] runs it on the worker that runs this transaction.
-//! [`sources`] finds the text of a script. [`running`] keeps a list of the running scripts, so that they can
-//! be stopped from any node. Function libraries are stored as a hash in a database that no client can select.
+//! Every script is part of a transaction. The [`runner`] module executes the script on the same worker as the
+//! rest of that transaction. [`sources`] finds the text of a script. [`running`] keeps a list of the running
+//! scripts, so that they can be stopped from any node. All function libraries are stored in one Redis hash,
+//! in a database that no client can select.
 
 mod cache;
 mod requests;
@@ -42,9 +43,10 @@ pub fn is_client_db(db: u8) -> bool {
     db < FUNCTIONS_DB
 }
 
-/// The time limit for a library to register its functions.
+/// The time limit for loading a library, which means running its top-level code to register its functions.
 const LOAD_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The error for a command that scripts may not call.
 const NOT_ALLOWED: &str = "ERR This Redis command is not allowed from script";
 
 /// A node's cached and running scripts.
@@ -55,8 +57,8 @@ pub struct Scripts {
 }
 
 impl Scripts {
-    /// Locks the cache and returns it. First empties the cache if `node` has recorded a SCRIPT FLUSH that the
-    /// cache does not reflect yet.
+    /// Locks the cache and returns it. If `node` has recorded a SCRIPT FLUSH that has not been applied to the
+    /// cache yet, the cache is emptied first.
     pub fn cache(&self, node: &Node) -> MutexGuard<'_, ScriptCache> {
         let mut cache = self.cache.lock();
         cache.apply_flush(node.store.flush_version(SCRIPTS_DB).hlc);
@@ -114,12 +116,14 @@ fn into_reply(output: ScriptOutput) -> Result<Reply, CommandError> {
     }
 }
 
-/// Rejects commands from code that is only being compiled or loaded.
+/// Handles `redis.call` while a script is only being compiled or a library is being loaded. No command may
+/// run at that time, so the reply is always an error.
 async fn reject_call(_: Vec<Vec<u8>>) -> Reply {
     Reply::error("ERR redis.call can only be called inside a script invocation")
 }
 
-/// `redis.acl_check_cmd`: whether the script's user may run the command `args`.
+/// Implements `redis.acl_check_cmd`, which returns whether the ACL user who started the script may run the
+/// command in `args`.
 fn may_call(cx: &CommandContext, args: &[Vec<u8>]) -> Reply {
     let arguments: Arguments = args.iter().collect();
     let Some(command) = table::find_by_args(arguments.args()) else {
@@ -178,7 +182,7 @@ async fn call_command(
 /// A worker's parsed copy of all function libraries, sorted by name.
 #[derive(Default)]
 pub struct Libraries {
-    /// The digest of the record that the libraries were parsed from.
+    /// The digest that the record of [`LIBRARIES_KEY`] had when the libraries were parsed from it.
     digest: u64,
     pub all: Vec<LoadedLibrary>,
 }

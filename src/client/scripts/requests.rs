@@ -1,4 +1,4 @@
-//! The RPCs about scripts that nodes send each other.
+//! The RPCs with which nodes share the texts of scripts, and find or stop running scripts.
 
 use std::rc::Rc;
 
@@ -15,7 +15,7 @@ use crate::client::rpc;
 use crate::worker::Worker;
 use crate::worker::node::Node;
 
-/// A request to another node. Its reply is empty unless the variant says otherwise.
+/// A request to another node. The reply is empty, except where a variant's documentation describes one.
 #[derive(Debug, PartialEq)]
 pub enum ScriptRequest {
     /// Asks the receiver to cache a script from EVAL. `flushed_at` is the time of the latest SCRIPT FLUSH
@@ -26,8 +26,8 @@ pub enum ScriptRequest {
     Fetch { sha: Sha, flushed_at: Hlc },
     /// Kills all running scripts. The reply is one byte if any script was running, and empty otherwise.
     KillAll,
-    /// Kills the scripts of a transaction whose client has disconnected, but only those that have run for at
-    /// least [`SLOW_AFTER`](super::running::SLOW_AFTER).
+    /// Kills the scripts of an abandoned transaction, which is one whose client has disconnected. A script is
+    /// killed only if it has run for at least [`SLOW_AFTER`](super::running::SLOW_AFTER).
     KillAbandoned { txn_id: u64 },
     /// Asks for the [longest-running](super::running::RunningScripts::longest) script. The reply is the
     /// number of milliseconds since the script started, as 8 big-endian bytes, followed by the script's name.

@@ -22,6 +22,7 @@ const TIME_SLICE: Duration = Duration::from_millis(2);
 /// The Lua interpreters of one worker.
 pub struct Interpreters {
     idle: RefCell<Vec<Interpreter>>,
+    /// Limits the number of running scripts to [`RUNNING_MAX`].
     permits: Semaphore,
     /// A script holds this lock while it yields to the event loop. Long-running scripts therefore take turns:
     /// each iteration of the event loop resumes only one of them, so that together they delay the worker's
@@ -40,6 +41,7 @@ impl Default for Interpreters {
 }
 
 impl Interpreters {
+    /// Takes an idle interpreter, or creates one if none is idle.
     fn take(&self, cx: &CommandContext) -> Result<Interpreter, CommandError> {
         let new = || Interpreter::new(REDIS_VERSION, &cx.shared().request_memory);
         let idle = self.idle.borrow_mut().pop();
@@ -101,8 +103,9 @@ pub async fn run_to_completion(
     }
 }
 
-/// Stops `script` if it has exceeded `script-timeout-ms`. Once the script has run for [`SLOW_AFTER`], also
-/// logs a single warning, and stops the script if the ACL user who started it has been deleted.
+/// Stops `script` if it has exceeded `script-timeout-ms`. Once the script has run for [`SLOW_AFTER`], this
+/// function does two more things: it logs a warning (only once), and it stops the script if the ACL user who
+/// started the script has been deleted.
 fn supervise(cx: &CommandContext, script: &RunningScript, has_warned: &mut bool) {
     let (elapsed, timeout_ms) = (script.started.elapsed(), cx.node().config.load().script_timeout_ms);
     if timeout_ms > 0 && elapsed >= Duration::from_millis(timeout_ms) {

@@ -15,8 +15,8 @@ use crate::client::transaction_request::TransactionRequest;
 /// A script counts as slow once it has run for this long. Until then, it keeps running even if its client has
 /// disconnected, because some clients send a command and close the connection without waiting for the reply.
 pub const SLOW_AFTER: Duration = Duration::from_secs(2);
-/// How often to check whether the client of a transaction with scripts has disconnected. The checks begin
-/// once the transaction has run for [`SLOW_AFTER`].
+/// While a transaction that contains scripts is running, the node checks at this interval whether the client
+/// has disconnected. The checks begin once the transaction has run for [`SLOW_AFTER`].
 const CLIENT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The reason for which a script is stopped. The writes of a stopped script are discarded.
@@ -81,7 +81,7 @@ impl Drop for Registration<'_> {
 }
 
 impl RunningScripts {
-    /// Registers `code`, which starts now as part of the transaction `txn_id`.
+    /// Records that the script or function in `code` starts now, as part of the transaction `txn_id`.
     pub fn register(&self, code: &ScriptCode, txn_id: u64) -> Registration<'_> {
         let (sha, function) = match code {
             ScriptCode::Script(source) | ScriptCode::CompileOnly(source) | ScriptCode::Library(source) => {
@@ -106,8 +106,9 @@ impl RunningScripts {
         !all.is_empty()
     }
 
-    /// Stops the script of the transaction `txn_id`, whose client has disconnected, provided that the script
-    /// has run for at least [`SLOW_AFTER`].
+    /// Stops the script of the transaction `txn_id`, provided that the script has run for at least
+    /// [`SLOW_AFTER`]. This is called when the transaction is abandoned, which means that its client has
+    /// disconnected.
     pub fn kill_abandoned(&self, txn_id: u64) {
         for (_, script) in &*self.0.lock() {
             if script.txn_id == txn_id && script.started.elapsed() >= SLOW_AFTER {
@@ -116,7 +117,7 @@ impl RunningScripts {
         }
     }
 
-    /// The running time and the name of the script that started first.
+    /// The elapsed time and the name of the script that has been running longest.
     pub fn longest(&self) -> Option<(Duration, String)> {
         let all = self.0.lock();
         let (_, first) = all.iter().min_by_key(|(_, script)| script.started)?;
@@ -124,8 +125,9 @@ impl RunningScripts {
     }
 }
 
-/// Watches the client of `cx` while `txn` runs. Once the client has disconnected, stops the transaction's
-/// slow scripts on whichever node they run. Never returns; drop the future when the transaction ends.
+/// Watches the client of `cx` while `txn` runs. Once the client has disconnected, this function stops those
+/// of the transaction's scripts that have run for at least [`SLOW_AFTER`], on whichever node they are
+/// running. The future never completes, so the caller must drop it when the transaction ends.
 pub async fn stop_when_abandoned(cx: &CommandContext, txn: &TransactionRequest) -> Infallible {
     if txn.runs_scripts() {
         tokio::time::sleep(SLOW_AFTER).await;
@@ -134,6 +136,8 @@ pub async fn stop_when_abandoned(cx: &CommandContext, txn: &TransactionRequest) 
     std::future::pending().await
 }
 
+/// Waits until the client has disconnected, and then keeps asking all nodes to stop the scripts of the
+/// transaction `txn_id`.
 async fn watch_client(cx: &CommandContext, txn_id: u64) {
     let disconnect_watch = cx.connection().map(|connection| connection.watch_for_disconnect());
     while cx.connection().is_some_and(|connection| !connection.has_disconnected()) {

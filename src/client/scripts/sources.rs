@@ -1,9 +1,9 @@
-//! Finds the text of a script on whichever node needs it.
+//! Makes the text of a script available to every node.
 //!
 //! SCRIPT LOAD stores a script in the cluster, as a key of [`SCRIPTS_DB`]. EVAL writes nothing to disk: the
-//! node that runs the script caches it, and sends it to the caches of the nodes that would be the replicas of
-//! such a key, so that the script survives the loss of one node. EVALSHA looks for a script in the local
-//! cache, then in [`SCRIPTS_DB`], and then in the caches of all other nodes.
+//! node that runs the script only caches it. So that the script survives the loss of one node, it is also
+//! sent to the caches of the nodes that would be its replicas if SCRIPT LOAD had stored it. EVALSHA looks for
+//! a script in the local cache, then in [`SCRIPTS_DB`], and then in the caches of all other nodes.
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -19,7 +19,7 @@ use crate::client::access::MAX_DATA_EXCEEDED;
 use crate::client::commands::{CommandContext, CommandError};
 use crate::client::rpc;
 
-/// Compiles and caches the script of an EVAL, so that EVALSHA finds it from now on.
+/// Compiles and caches a script that a client has sent with EVAL, so that EVALSHA finds it from now on.
 ///
 /// # Errors
 /// Fails if the script does not compile. In that case, nothing is cached.
@@ -40,7 +40,8 @@ pub async fn cache_evaluated(cx: &CommandContext, text: &[u8]) -> Result<ScriptS
     Ok(source)
 }
 
-/// Stores the script of SCRIPT LOAD in the cluster, where it stays until the next SCRIPT FLUSH.
+/// Implements SCRIPT LOAD: stores the script `text` in the cluster, where it stays until the next SCRIPT
+/// FLUSH.
 ///
 /// # Errors
 /// Fails if the script does not compile, if the script is new and the node exceeds `max-data`, or if the
@@ -78,6 +79,8 @@ fn lookup(cx: &CommandContext, sha: Sha) -> Result<ScriptSource, Hlc> {
     cache.get(sha).ok_or(cache.flushed_at())
 }
 
+/// Looks for a script in [`SCRIPTS_DB`] and then in the caches of the other nodes. If the script is found, it
+/// is added to this node's cache.
 async fn fetch(cx: &CommandContext, sha: Sha, flushed_at: Hlc) -> Result<Option<ScriptSource>, CommandError> {
     let (source, provenance) = match read_stored(cx, sha).await {
         Ok(Some(source)) => (source, Provenance::Loaded),

@@ -1,4 +1,4 @@
-//! The completion of a command: writes its reply, and updates the metrics and the slow log.
+//! Completes a command: writes its reply, and updates the metrics and the slow log.
 
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::receipt::Receipt;
@@ -13,9 +13,10 @@ use crate::client::{slowlog, tracking};
 use crate::worker::Tick;
 
 impl Session {
-    /// Completes an operation of the coordinator, which is either one command or a batch of several.
-    /// `first_sequence` is the sequence number of the operation's first command. For a write, `receipt` says
-    /// how many nodes have acknowledged it, which WAIT needs to know.
+    /// Handles the `outcome` of an operation that the coordinator has finished. An operation is either one
+    /// command or a batch of several commands. `first_sequence` is the sequence number of the operation's
+    /// first command. For a write, `receipt` says how many nodes have acknowledged the write. WAIT uses that
+    /// number.
     pub fn complete(
         &mut self,
         first_sequence: u32,
@@ -33,6 +34,7 @@ impl Session {
         }
     }
 
+    /// Completes the command with the number `sequence`. `index` is the command's position in its batch.
     fn complete_one(
         &mut self,
         sequence: u32,
@@ -42,8 +44,9 @@ impl Session {
         tick: &mut Tick<'_>,
     ) {
         if let Some((command, started_us)) = self.pipeline.complete(sequence, outcome, tick.now.wall.0) {
-            // The receipt is recorded only after the pipeline has recognized `sequence`. Before that check,
-            // the outcome could belong to a closed connection that had the same index as this one.
+            // The receipt is recorded only now that the pipeline has confirmed that `sequence` is one of its
+            // commands. An outcome with an unknown sequence number could belong to a closed connection that
+            // had the same index in the worker's connection table.
             if let Some(receipt) = receipt {
                 self.acknowledgments.add(receipt);
             }
@@ -80,8 +83,8 @@ impl Session {
         arguments: &Arguments,
         tick: &mut Tick<'_>,
     ) {
-        // No other command runs at the same time as a command that sets `is_subscribing`. So if the flag is
-        // set, the command that has set it is the one that completes here.
+        // It is safe to clear `is_subscribing` unconditionally. A command that sets the flag runs alone on
+        // its connection, so if the flag is set, that command is the one that is completing now.
         self.is_subscribing = false;
         let write = |writer: &mut Writer<'_>| {
             reply.write(writer);

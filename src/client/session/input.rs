@@ -13,9 +13,10 @@ const READ_BYTES_MIN: usize = 4 << 10;
 const READ_BYTES_START: usize = 16 << 10;
 /// An empty read buffer larger than this is freed.
 const IDLE_BUFFER_BYTES_MAX: usize = 256 << 10;
-/// Once the missing part of a large request is at most this many times as long as the part that has arrived,
-/// the buffer grows to the request's full size in one step. Growing a buffer copies its contents, so if it
-/// grew when most of the request had arrived, the request would briefly be in memory twice.
+/// Determines when the buffer grows to the full size of a large request in one step: as soon as the ratio of
+/// missing bytes to received bytes is at most this value. The step is taken early because growing a buffer
+/// copies its contents. If the buffer grew after most of the request had arrived, the request would briefly
+/// be in memory twice.
 const PREALLOCATE_RATIO_MAX: usize = 8;
 /// Only the part of a connection's input that exceeds this size counts toward the node's memory budget.
 const UNCOUNTED_INPUT_BYTES: usize = 1 << 20;
@@ -66,8 +67,8 @@ impl Session {
     /// The free space that the next read needs.
     fn needed_free_bytes(&self) -> usize {
         // A client must not be able to make the node allocate a lot of memory just by announcing a long
-        // argument. Until enough of the request has arrived (see `PREALLOCATE_RATIO_MAX`), the buffer
-        // therefore only doubles in size.
+        // argument. The buffer therefore grows only by doubling until enough of the request has arrived (see
+        // `PREALLOCATE_RATIO_MAX`).
         let received = self.buffer.len();
         if self.missing_bytes / PREALLOCATE_RATIO_MAX <= received { self.missing_bytes } else { received }
             .max(READ_BYTES_MIN)

@@ -22,7 +22,8 @@ pub fn docs(names: Args<'_>) -> Reply {
     Reply::Map(commands.into_iter().map(entry).collect())
 }
 
-/// The reply to a `HELP` subcommand, as an array of lines. The first of `args` names the container command.
+/// The reply to a `HELP` subcommand, as an array of lines. The first element of `args` names the container,
+/// which is the command whose subcommands are listed, such as `CONFIG`.
 pub fn help(args: Args<'_>) -> Reply {
     lookup(args.arg(0)).map_or(Reply::NullArray, container_help)
 }
@@ -69,8 +70,9 @@ fn entry(command: &Command) -> (Reply, Reply) {
     (Reply::text(command.name), Reply::map(pairs))
 }
 
-/// Assigns each key argument the index of the [`KeySpec`] that describes the argument's position in a
-/// request. The n-th key argument gets the n-th spec, not counting specs for derived keys. If there are more
+/// `COMMAND DOCS` links each argument that is a key to the [`KeySpec`] that describes the argument's position
+/// in a request. This type chooses the index of that spec. The n-th key argument gets the n-th spec, not
+/// counting the specs for keys that are not among the arguments ([`KeyLocation::Derived`]). If there are more
 /// key arguments than specs, the remaining arguments get the last spec.
 struct KeySpecAssigner {
     /// The number of key arguments that have been assigned a spec so far.
@@ -79,6 +81,7 @@ struct KeySpecAssigner {
 }
 
 impl KeySpecAssigner {
+    /// Returns the index of the spec for the next key argument.
     fn next(&mut self) -> usize {
         self.assigned_count += 1;
         let explicit_specs =
@@ -86,8 +89,8 @@ impl KeySpecAssigner {
         explicit_specs.take(self.assigned_count).last().map_or(0, |(index, _)| index)
     }
 
-    /// The index of the key spec for keys that are derived from a pattern, as in SORT, if the command has
-    /// one.
+    /// The index of the spec for keys whose names are derived from a pattern, as in `SORT … BY pattern`.
+    /// Returns `None` if the command has no such spec.
     fn pattern_spec_index(&self) -> Option<usize> {
         self.specs.iter().position(|spec| spec.location == KeyLocation::Derived)
     }
@@ -150,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_syntax_parses_and_matches_its_arity() {
+    fn the_syntax_of_every_command_parses_and_matches_its_arity() {
         for command in all() {
             let tree =
                 syntax::parse(command.arguments).unwrap_or_else(|| panic!("bad syntax of {}", command.name));
@@ -167,7 +170,7 @@ mod tests {
             if command.arity > 0 {
                 assert!(
                     tree.iter().all(|a| !a.optional && !a.multiple),
-                    "{} has a fixed arity but optional arguments",
+                    "{} has a fixed arity, but its syntax has optional or repeated arguments",
                     command.name
                 );
             }
@@ -188,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn the_docs_of_set_have_the_fields_that_redis_cli_needs_for_hints() {
+    fn the_docs_of_the_set_command_have_the_fields_that_redis_cli_needs_for_syntax_hints() {
         let names: OwnedArgs = ["SET", "nosuch", "config|get"].into_iter().collect();
         let reply = docs(names.args());
         let Reply::Map(entries) = &reply else { panic!("expected a map") };
@@ -202,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn docs_without_names_cover_every_command() {
+    fn command_docs_without_arguments_describes_every_command() {
         let Reply::Map(entries) = docs(OwnedArgs::default().args()) else { panic!("expected a map") };
         assert_eq!(entries.len(), top_level().count());
     }

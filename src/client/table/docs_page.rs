@@ -26,7 +26,7 @@ const SECTIONS: [(Group, &str); 17] = [
 ];
 
 #[test]
-fn the_page_lists_the_commands_of_the_table() {
+fn the_documentation_lists_exactly_the_commands_in_the_command_table() {
     let command_lists = command_lists();
     assert!(DOCUMENT.contains(&command_lists), "docs/commands.md should end with:\n{command_lists}");
 }

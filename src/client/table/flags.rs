@@ -10,7 +10,8 @@ pub struct FlagSet {
 }
 
 impl FlagSet {
-    /// Parses the space-separated flags in `text`. An unknown flag in the command table is a compile error.
+    /// Parses the space-separated flags in `text`. Panics if a flag is not in `names`. The command table is
+    /// evaluated at compile time, so an unknown flag there is a compile error.
     #[expect(clippy::indexing_slicing, reason = "evaluated at compile time")]
     const fn parse(text: &str, names: &'static [&'static str]) -> FlagSet {
         let (mut rest, mut bits, mut index) = (text.as_bytes(), 0, 0);
@@ -99,9 +100,9 @@ pub(super) const fn categories(text: &'static str) -> FlagSet {
     FlagSet::parse(text, CATEGORIES)
 }
 
-/// Parses the flags of a [`super::KeySpec`]. The first four say whether the command reads (`RO`), modifies
-/// (`RW`), overwrites (`OW`) or removes (`RM`) the keys. The next four say what the command does with the
-/// data in those keys. The last three describe the key spec itself.
+/// Parses the flags of a [`super::KeySpec`]. Of the flags listed below, the first four say whether the
+/// command reads (`RO`), modifies (`RW`), overwrites (`OW`) or removes (`RM`) the keys. The next four say
+/// what the command does with the data in those keys. The last three describe the key spec itself.
 pub(super) const fn key_flags(text: &'static str) -> FlagSet {
     let names = &[
         "RO",

@@ -6,9 +6,9 @@ use gyre_protocol::{Args, Reply};
 use super::flags::{FlagSet, key_flags};
 use super::{Command, KeyLocation, KeySpec, all, in_category, lookup, resolve, top_level};
 
-/// The maximum number of names in one `COMMAND INFO` or `COMMAND DOCS`, because each name adds kilobytes to
-/// the reply. The limit is higher than the number of commands, so a client can still ask for all of them at
-/// once.
+/// The maximum number of command names in one `COMMAND INFO` or `COMMAND DOCS` request. A limit is needed
+/// because each name adds kilobytes to the reply. The limit is higher than the number of commands, so a
+/// client can still ask for all of them at once.
 pub(super) const NAMES_MAX: usize = 1_024;
 pub(super) const TOO_MANY_NAMES: &str = "ERR too many command names: the limit is 1024";
 
@@ -61,7 +61,7 @@ fn info(command: &Command) -> Reply {
 
 /// The position of the first key, the position of the last key, and the step between keys. Redis described a
 /// command's keys with only these three numbers before it had key specs ([`KeySpec`]). If a command has
-/// several ranges of keys, they always cover adjacent arguments, so they can be merged into one range.
+/// several ranges of keys, the ranges are always adjacent, so they can be merged into one.
 fn legacy_range(specs: &[KeySpec]) -> (isize, isize, isize) {
     let position = |index: usize| isize::try_from(index).unwrap_or(0);
     let mut combined = (0, 0, 0);
@@ -166,9 +166,9 @@ pub fn get_keys(args: Args<'_>, with_flags: bool) -> Reply {
 }
 
 impl Command {
-    /// Like [`Command::keys`], but with the exact key flags for this request. The two differ for a key that
-    /// is marked `variable_flags`, which means that the request's options decide whether the key is read,
-    /// written or both.
+    /// Like [`Command::keys`], but with the exact key flags for this request. The two functions return
+    /// different flags only for a key that is marked `variable_flags`. That mark means that the request's
+    /// options decide whether the key is read, written or both.
     pub fn keys_with_access<'a>(&self, args: Args<'a>) -> impl Iterator<Item = (usize, FlagSet)> + use<'a> {
         self.keys(args).map(move |(index, flags)| {
             (index, if flags.contains("variable_flags") { variable_flags(args) } else { flags })
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn info_has_the_ten_fields_of_redis() {
+    fn command_info_returns_the_same_ten_fields_as_redis() {
         let Reply::Array(entries) = call(&["COMMAND", "INFO", "get", "nosuch", "BITOP"]) else {
             panic!("expected an array")
         };
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn list_filters_by_category_pattern_and_module() {
+    fn command_list_filters_by_category_pattern_and_module() {
         assert_eq!(bulk_strings(&call(&["COMMAND", "LIST"])).len(), all().len());
         let strings = bulk_strings(&call(&["command", "list", "filterby", "aclcat", "string"]));
         assert!(strings.contains(&"set".to_owned()) && !strings.contains(&"del".to_owned()));

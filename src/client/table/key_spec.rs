@@ -24,13 +24,15 @@ pub enum KeyLocation {
     /// One key, after a `keyword` at index `from` or later.
     AfterKeyword { keyword: &'static str, from: usize },
     /// One key, after a `keyword` that may be anywhere among the options, as in `SORT … STORE key`. The
-    /// operands of the other options can be any text, including the keyword, so a simple search cannot find
-    /// the key. `COMMAND INFO` therefore reports this location as `unknown`, as Redis does.
+    /// operands of the other options (the arguments that follow their keywords) can be any text, including
+    /// the keyword, so a simple search cannot find the key. `COMMAND INFO` therefore reports this location as
+    /// `unknown`, as Redis does.
     AfterKeywordAnywhere { keyword: &'static str },
-    /// The first half of the arguments after a `keyword` at index `from` or later. Each key has a counterpart
-    /// in the second half, such as a stream ID.
+    /// The first half of the arguments after a `keyword` at index `from` or later. The second half holds one
+    /// value for each key, as in `XREAD STREAMS key1 key2 id1 id2`.
     FirstHalfAfterKeyword { keyword: &'static str, from: usize },
-    /// The keys are not among the arguments. Their names are derived from data, as in `SORT … BY`.
+    /// The keys are not among the arguments. Their names are derived from stored data, as in
+    /// `SORT … BY pattern`, which substitutes each element into the pattern.
     Derived,
 }
 
@@ -53,8 +55,9 @@ impl KeySpec {
             KeyLocation::AfterKeyword { keyword, from } => key_range_after(args, keyword, from),
             KeyLocation::AfterKeywordAnywhere { keyword } => key_range_after(args, keyword, 2),
             KeyLocation::FirstHalfAfterKeyword { keyword, .. } => {
-                // The search starts at index 1 and ignores `from`. For XREADGROUP, Redis's value of `from`
-                // assumes that `GROUP group consumer` comes first, but the options may be in any order.
+                // The search starts at index 1 and ignores `from`. The command table has the same value of
+                // `from` as Redis. For XREADGROUP, that value assumes that `GROUP group consumer` comes
+                // first, but the options may be in any order.
                 let found = options(args, 1).find(|index| is(args.arg(*index), keyword));
                 let first = found.map_or(args.len(), |index| index + 1);
                 (first, first + (args.len() - first) / 2, 1)
@@ -80,8 +83,8 @@ const OPERAND_COUNTS: &[(&str, usize)] = &[
     ("STOREDIST", 1),
 ];
 
-/// The indexes of the option keywords from `from` on. Operands are skipped, because an operand such as a
-/// consumer name, a pattern or a key may be spelled like a keyword.
+/// The indexes of the option keywords, starting at the index `from`. Operands are skipped, because an operand
+/// such as a consumer name, a pattern or a key may be spelled like a keyword.
 fn options(args: Args<'_>, from: usize) -> impl Iterator<Item = usize> {
     let next = move |index: &usize| {
         let operands = OPERAND_COUNTS.iter().find(|(option, _)| is(args.arg(*index), option));
@@ -90,8 +93,8 @@ fn options(args: Args<'_>, from: usize) -> impl Iterator<Item = usize> {
     std::iter::successors(Some(from), next).take_while(move |index| *index < args.len())
 }
 
-/// The operand of the last occurrence of the option `keyword`, as a range `(start, end, step)` that contains
-/// only the operand's index. The range is empty if the option is absent.
+/// Finds the key that follows the last occurrence of the option `keyword`. Returns a range
+/// `(start, end, step)` that contains only the index of that key. The range is empty if the option is absent.
 fn key_range_after(args: Args<'_>, keyword: &str, from: usize) -> (usize, usize, usize) {
     let found =
         options(args, from).filter(|index| index + 1 < args.len() && is(args.arg(*index), keyword)).last();
@@ -172,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn stream_keys_precede_their_ids() {
+    fn the_keys_of_xread_are_the_first_half_of_the_arguments_after_streams() {
         let streams = first_half_after("STREAMS", 1, "RO");
         assert_eq!(indexes_of(streams, "XREAD COUNT 2 streams a b 0 0"), [4, 5]);
         assert_eq!(indexes_of(streams, "XREAD STREAMS a 0 0"), [2]);
@@ -204,9 +207,9 @@ mod tests {
         all
     }
 
-    /// Asserts that the key specs find every key that each of the `requests` accesses. A key that they missed
-    /// would escape the ACL check. `accessed` finds the accessed keys with the command's own parser, and
-    /// returns `None` for a request that is invalid or has no such keys.
+    /// Asserts that the key specs find every key that each of the `requests` accesses. A key that the specs
+    /// missed would escape the ACL check. `accessed` finds the accessed keys with the command's own parser,
+    /// and returns `None` for a request that is invalid or has none of the keys that the test looks for.
     fn assert_all_keys_are_found(requests: &[String], accessed: impl Fn(&[&[u8]]) -> Option<Vec<Vec<u8>>>) {
         let mut valid = 0;
         for request in requests {
@@ -221,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn no_operand_that_is_named_like_a_keyword_hides_a_key() {
+    fn all_keys_are_found_even_if_an_operand_is_spelled_like_a_keyword() {
         use gyre_collections::stream::StreamReadRequest;
         use gyre_collections::{SortOptions, find_multi_key};
 

@@ -1,6 +1,6 @@
 //! The command table. Each entry defines a command's name, arguments, keys and handler.
 //!
-//! To add a command, add an entry to [`definitions`], and a handler with tests to
+//! To add a command, add an entry to [`definitions`], and add a handler and its tests to
 //! [`crate::client::commands`]. The test in `docs_page.rs` then fails, and prints what to add to
 //! docs/commands.md.
 //!
@@ -67,22 +67,25 @@ pub struct Command {
     pub flags: FlagSet,
     /// The ACL categories, except for those that [follow from the flags](Command::categories).
     categories: FlagSet,
-    /// Hints for proxies and cluster clients (`request_policy:…`).
+    /// Redis's command tips, such as `request_policy:all_nodes`, which tell proxies and cluster clients how
+    /// to handle the command.
     tips: &'static [&'static str],
     /// Which arguments are keys.
     keys: &'static [KeySpec],
     /// Whether the command is never reported as slow, because it waits on purpose, as WAIT does.
     pub is_latency_exempt: bool,
-    /// Whether the command must run alone on its connection, even if a request names only one key. This is
-    /// set for commands that affect more than the keys that they name.
+    /// Whether the command must run alone on its connection: it waits for all earlier commands, and all later
+    /// commands wait for it. Without this flag, a request that names exactly one key may run at the same time
+    /// as requests for other keys. The flag is set for commands that affect more than the keys that they
+    /// name.
     pub is_barrier: bool,
     group: Group,
     /// The Redis version that introduced the command, or the Gyre version for Gyre's own commands.
     since: &'static str,
     /// A one-line description.
     summary: &'static str,
-    /// The time complexity on one node, assuming that the key is in that node's row cache. The text says what
-    /// its variables mean, as in "O(N) for N fields".
+    /// The time complexity on one node, assuming that the key is in that node's row cache. The text defines
+    /// each variable that it uses, as in "O(N) for N fields".
     complexity: &'static str,
     /// Set if the command is deprecated.
     deprecated: Option<Deprecation>,
@@ -90,8 +93,8 @@ pub struct Command {
     arguments: &'static str,
     /// The command's index in the table. It is set when the table is built.
     index: usize,
-    /// The number of subcommands, which directly follow the command in the table. It is set when the table is
-    /// built.
+    /// The number of subcommands. Their entries directly follow the command's entry. The number is set when
+    /// the table is built.
     subcommands: usize,
 }
 
@@ -245,8 +248,8 @@ impl Command {
         self.changes_subscriptions() || matches!(self.name, "ping" | "quit" | "reset")
     }
 
-    /// The class of the keyspace notifications that the command's changes trigger, as the letter that stands
-    /// for the class in `notify-keyspace-events`.
+    /// The class of the keyspace notifications that the command triggers. The result is the letter that
+    /// stands for that class in `notify-keyspace-events`.
     pub fn event_class(&self) -> char {
         match self.group {
             Group::Hash => 'h',
@@ -298,8 +301,8 @@ impl Command {
     fn categories(&self) -> impl Iterator<Item = &'static str> {
         let (flags, explicit) = (self.flags, self.categories);
         let is_implied = move |category: &str| match category {
-            // A read-only script is not in `@read`, because the commands that it calls are checked
-            // individually.
+            // `EVAL_RO` and the other read-only scripting commands are not in `@read`, because each command
+            // that a script calls gets its own ACL check.
             "read" => flags.contains("readonly") && !explicit.contains("scripting"),
             "dangerous" => flags.contains("admin"),
             "slow" => !flags.contains("fast"),

@@ -53,7 +53,8 @@ pub const EXEC_ABORT_PREFIX: &str = "EXECABORT Transaction discarded because of:
 /// The error for a request with too few or too many arguments.
 #[cold]
 pub fn wrong_arity(command: &Command) -> Reply {
-    // A rejected EXEC discards the queued commands, so its error has a different prefix, which says so.
+    // When EXEC is rejected, the queued commands are discarded. The error has a different prefix to tell the
+    // client about that.
     let code = if command.name == "exec" { EXEC_ABORT_PREFIX } else { "ERR" };
     Reply::Error(format!("{code} wrong number of arguments for '{}' command", command.name).into())
 }
@@ -93,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_echoes_at_most_128_bytes_of_the_name_and_of_the_arguments() {
+    fn an_unknown_command_error_quotes_at_most_128_bytes_each_of_the_name_and_the_arguments() {
         let long = "x".repeat(200);
         let expected = format!(
             "ERR unknown command '{}', with args beginning with: '{}' '{}' ",

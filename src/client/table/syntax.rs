@@ -1,5 +1,5 @@
-//! The notation in which the command table describes arguments, and its parser. The result is the tree that
-//! `COMMAND DOCS` shows.
+//! Defines and parses the notation in which the command table describes arguments. The parser produces the
+//! tree of arguments that `COMMAND DOCS` shows.
 //!
 //! ```text
 //! list   = item { " " item }
@@ -12,8 +12,8 @@
 //!
 //! A value without a type is a string, except that the names `key` and `pattern` imply the types `key` and
 //! `pattern`. Brackets mark an optional item, and a trailing `...` marks one that may repeat. An uppercase
-//! word is a literal keyword, which either stands alone or introduces the value after it. Example:
-//! `key seconds:integer [condition:<NX|XX|GT|LT>]`.
+//! word (`TOKEN` in the grammar) is a literal keyword, which either stands alone or introduces the value
+//! after it. Example: `key seconds:integer [condition:<NX|XX|GT|LT>]`.
 
 /// One argument of a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,6 +24,7 @@ pub(crate) struct Argument<'s> {
     /// whole argument. `COMMAND DOCS` calls a keyword a token.
     pub(crate) token: Option<&'s str>,
     pub(crate) optional: bool,
+    /// Whether the argument may be repeated.
     pub(crate) multiple: bool,
 }
 
@@ -52,6 +53,7 @@ struct Parser<'s> {
 }
 
 impl<'s> Parser<'s> {
+    /// Consumes `prefix` if the remaining text starts with it, and returns whether it did.
     fn eat(&mut self, prefix: &str) -> bool {
         let rest = self.rest.strip_prefix(prefix);
         self.rest = rest.unwrap_or(self.rest);
@@ -116,9 +118,9 @@ impl<'s> Parser<'s> {
 }
 
 impl ArgumentKind<'_> {
-    /// Returns `self` if its closing bracket was found.
-    fn closed(self, closed: bool) -> Option<Self> {
-        closed.then_some(self)
+    /// Returns `self` if `has_closing_bracket` is set, and otherwise `None`, which makes the parse fail.
+    fn closed(self, has_closing_bracket: bool) -> Option<Self> {
+        has_closing_bracket.then_some(self)
     }
 }
 

@@ -20,10 +20,11 @@ fn subcommands_follow_their_container_and_are_named_after_it() {
     }
 }
 
-/// Commands that only remove data must still work on a full disk. Redis's `denyoom` flag marks the commands
-/// that may add data, so exactly those should need free disk space.
+/// On a full disk, Gyre rejects the commands that may add data, but still runs those that only remove data.
+/// Redis marks the commands that may add data with its `denyoom` flag, so `may_add_data` must agree with that
+/// flag.
 #[test]
-fn collection_commands_need_free_space_exactly_if_they_are_denyoom() {
+fn a_collection_command_needs_free_space_if_and_only_if_it_has_the_denyoom_flag() {
     for command in all() {
         let name = command.name.as_bytes();
         // Multi-key commands are skipped, because for some of them the name does not tell whether they add
@@ -53,13 +54,15 @@ fn command_lookup_is_case_insensitive() {
 }
 
 #[test]
-fn only_containers_have_no_handler() {
+fn a_command_has_no_handler_of_its_own_if_and_only_if_it_requires_a_subcommand() {
     for command in all() {
         let is_container = command.subcommands > 0 && command.arity == -2;
         assert_eq!(matches!(command.handler, Handler::Subcommands), is_container, "{}", command.name);
     }
 }
 
+/// A command with keys may have to wait for replicas, which only a handler that runs as an async task
+/// ([`Handler::Task`]) can do.
 #[test]
 fn a_command_with_keys_always_has_a_task_handler() {
     for command in all() {
@@ -98,7 +101,7 @@ proptest! {
     }
 
     #[test]
-    fn introspection_replies_to_arbitrary_arguments(args in prop::collection::vec(any_arg(), 0..6)) {
+    fn introspection_returns_a_reply_for_any_arguments(args in prop::collection::vec(any_arg(), 0..6)) {
         let owned: OwnedArgs = args.iter().collect();
         let replies = [
             introspect::info_by_names(owned.args()),
@@ -112,7 +115,7 @@ proptest! {
     }
 
     #[test]
-    fn lookup_finds_exactly_the_names_of_the_table(name in any_arg()) {
+    fn lookup_finds_a_name_if_and_only_if_it_is_a_top_level_command(name in any_arg()) {
         let expected = top_level().find(|entry| entry.name.as_bytes().eq_ignore_ascii_case(&name));
         assert_eq!(lookup(&name).map(Command::index), expected.map(Command::index));
     }

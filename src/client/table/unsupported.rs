@@ -11,7 +11,7 @@ const NO_FAILOVER: &str = "ERR nodes have no master or replica role: every repli
 const NO_PAUSE: &str =
     "ERR CLIENT PAUSE is not supported: it would pause one node and leave the others running";
 const NO_MAINTENANCE: &str = "ERR CLIENT MAINT_NOTIFICATIONS is not supported by this version of Gyre";
-const NO_DUMPS: &str =
+const NO_FUNCTION_DUMP: &str =
     "ERR FUNCTION DUMP and RESTORE are not supported: use FUNCTION LIST WITHCODE and FUNCTION LOAD";
 const NO_DEBUGGER: &str = "ERR SCRIPT DEBUG is not supported: use redis.log to write to the node's log";
 
@@ -34,8 +34,8 @@ const UNSUPPORTED: &[(&str, &str, &str)] = &[
     ("CLUSTER", "SAVECONFIG", NO_MANAGEMENT),
     ("CLUSTER", "SET-CONFIG-EPOCH", NO_MANAGEMENT),
     ("CLUSTER", "SETSLOT", NO_MANAGEMENT),
-    ("FUNCTION", "DUMP", NO_DUMPS),
-    ("FUNCTION", "RESTORE", NO_DUMPS),
+    ("FUNCTION", "DUMP", NO_FUNCTION_DUMP),
+    ("FUNCTION", "RESTORE", NO_FUNCTION_DUMP),
     ("SCRIPT", "DEBUG", NO_DEBUGGER),
 ];
 

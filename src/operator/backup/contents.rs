@@ -1,5 +1,5 @@
-//! Reads a backup: merges the nodes' checkpoints and yields each key once, as a read from all replicas would
-//! return it.
+//! Reads a backup: merges the nodes' checkpoints (the snapshots of their stores) and yields each key once, as
+//! a read from all replicas would return it.
 
 use std::path::PathBuf;
 use std::{fs, io};
@@ -46,8 +46,8 @@ impl Backup {
                 .reduce(|merged, record| merged.merge(&record))
                 .unwrap_or_default();
             let (prefix, db, key) = sort_key;
-            // Use the highest flush version of all nodes: the node that saw the flush may have no rows of
-            // this key.
+            // Use the highest flush version of all nodes: a `FLUSHDB` may have reached only a node that has
+            // no rows of this key.
             let flush_version = cursors
                 .iter()
                 .map(|cursor| cursor.checkpoint.flush_version(db))

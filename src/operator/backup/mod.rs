@@ -3,7 +3,8 @@
 //! file `backup.json` is the backup's *manifest*.
 //!
 //! ```text
-//! DIR/TIME/backup.json      the ring, the time up to which all deletes are included, files and checksums
+//! DIR/TIME/backup.json      the ring, each node's list of files, their checksums, and the time up to
+//!                           which the backup contains all deletes
 //! DIR/TIME/NODE/store/      the node's checkpoint; files shared with the previous backup are hard links
 //! DIR/.part/                the backup in progress
 //! ```
@@ -28,8 +29,9 @@ use crate::client::commands::gyre::backup::is_plain_name;
 use crate::control::rejoin::STORE;
 
 const MANIFEST: &str = "backup.json";
+/// The subdirectory that holds a backup until it is complete.
 const PARTIAL_DIR: &str = ".part";
-/// File name suffix of SST files.
+/// File name suffix of SST files, which are RocksDB's immutable data files.
 const SST_SUFFIX: &str = ".sst";
 
 /// An error in taking or restoring a backup.
@@ -54,10 +56,11 @@ pub enum BackupError {
     #[error("the ring changed during the backup: try again")]
     RingChanged,
     #[error(
-        "acknowledged writes could be missing: too few replicas of slot {slot} are up and have complete data (see gyre status)"
+        "the backup could lack acknowledged writes, because it has complete data from too few replicas of \
+         slot {slot} (see gyre status)"
     )]
     TooFewReplicas { slot: Slot },
-    #[error("all nodes must be up; start or remove {down_owners}")]
+    #[error("all nodes must be up; start or remove these nodes: {down_owners}")]
     NodesDown { down_owners: String },
     #[error(
         "the backup is too old for this cluster: tombstones may have been purged since it was taken (see tombstone-grace), so deleted \
@@ -102,8 +105,9 @@ impl Backup {
         Ok(self.dir.join(file_name(node, "id")?).join(STORE))
     }
 
-    /// SHA-256 of `node`'s non-SST files. SST files have reliable checksums of their own. In the other files,
-    /// RocksDB treats some kinds of corruption as the end of the file, and would silently return older data.
+    /// SHA-256 of `node`'s non-SST files. SST files have reliable checksums of their own. The other files
+    /// need this checksum, because RocksDB treats some kinds of corruption in them as the end of the file,
+    /// and would silently return older data.
     fn checksum(&self, node: &Json) -> Result<Json, BackupError> {
         let mut checksum = Sha256::new();
         for file in list_field(node, "files").iter().filter(|file| !field(file, "name").ends_with(SST_SUFFIX))

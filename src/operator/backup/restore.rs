@@ -22,11 +22,11 @@ use crate::operator::status::{NodeClient, field, json};
 const CHUNK_BYTES: usize = 128 << 10;
 /// Approximate overhead of a row, in addition to its content.
 const ROW_OVERHEAD_BYTES: usize = 40;
-/// Interval at which the backup's age is rechecked: it may become too old during the restore.
+/// Interval at which [`check_age`] is repeated, because the backup may become too old during the restore.
 const AGE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Restores `dir` if it is a backup itself, and otherwise the newest backup in `dir`. With
-/// `allow_resurrection`, proceeds even if deleted keys may be resurrected.
+/// `allow_resurrection`, proceeds even if the backup is so old that deleted keys may reappear.
 pub fn restore(target: &NodeClient, dir: &Path, allow_resurrection: bool) -> Result<(), BackupError> {
     let started = Instant::now();
     let backup = if dir.join(MANIFEST).exists() { Some(Backup::open(dir)?) } else { Backup::newest(dir)? };
@@ -54,7 +54,8 @@ pub fn restore(target: &NodeClient, dir: &Path, allow_resurrection: bool) -> Res
         })
     })?;
     let mut summary = sink.finish()?;
-    // Restore the ACL users last, since they may lock out the user that runs the restore.
+    // Restore the ACL users last, because they replace the current ones, so the user that runs the restore
+    // may lose access.
     if let Some(users) = users {
         let mut sink = Sink::open(target, false)?;
         sink.send(0, b"ACL users", &users)?;
@@ -69,9 +70,11 @@ pub fn restore(target: &NodeClient, dir: &Path, allow_resurrection: bool) -> Res
     );
     if is_other_cluster && !is_new_cluster {
         println!(
-            "The cluster's existing keys were kept: a restore deletes nothing, not even keys restored from an older backup."
+            "The cluster's existing keys were kept. A restore deletes nothing, not even keys that an earlier \
+             restore has added."
         );
     }
+    // `existing` counts the writes that the cluster has refused. In a restore, the reason is a later flush.
     if summary.existing > 0 {
         println!(
             "Some or all keys were not restored, because they were flushed after the backup. Restore into a new cluster to recover them."
@@ -89,8 +92,9 @@ fn is_empty(connection: &mut Connection) -> Result<bool, RedisError> {
 }
 
 /// Checks that the restore cannot bring back a deleted key: each tombstone must be in the backup or still in
-/// the cluster. The backup includes all deletes up to `deletions-until-ms`, so the time up to which a node
-/// may have purged tombstones (`GYRE TOMBSTONE-CUTOFF`) must be earlier than that.
+/// the cluster. The backup includes all deletes up to the time `deletions-until-ms` in its manifest.
+/// `GYRE TOMBSTONE-CUTOFF` returns the time up to which a node may have purged tombstones. On every node,
+/// that cutoff must be earlier than `deletions-until-ms`.
 fn check_age(target: &NodeClient, backup: &Backup) -> Result<(), BackupError> {
     let deletes_until_ms = number_field(&backup.manifest, "deletions-until-ms")?;
     for node in target.live_nodes()? {
@@ -112,9 +116,9 @@ fn command(db: u8, key: &[u8], rows: &Record) -> redis::Cmd {
 
 /// Splits `record` into chunks whose union is `record`, and calls `send` with each.
 ///
-/// Chunks may arrive in any order, so each includes one live element. Otherwise a replica that has so far
-/// received only old tombstones could conclude that the key was deleted long ago, and tombstone GC would
-/// remove the key.
+/// Chunks may arrive in any order, so each includes one live element of the collection (the shortest one).
+/// Otherwise a replica that has so far received only old tombstones could conclude that the key was deleted
+/// long ago, and tombstone GC would remove the key.
 fn send_in_chunks(
     key: KeyRef<'_>,
     record: &Record,

@@ -1,5 +1,5 @@
-//! `gyre backup`: takes checkpoints on all nodes concurrently, and downloads the files that the previous
-//! backup lacks.
+//! `gyre backup`: takes checkpoints (consistent snapshots of the store's files) on all nodes concurrently,
+//! and downloads the files that the previous backup lacks.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, Write};
@@ -42,7 +42,7 @@ fn take_under_lock(target: &NodeClient, dir: &Path) -> Result<(), BackupError> {
     if partial_dir.exists() {
         fs::remove_dir_all(&partial_dir).map_err(file_error(&partial_dir))?;
     }
-    // Owner-only access: the backup contains all keys, regardless of ACLs.
+    // Only the directory's owner may access it, because the backup contains all keys, regardless of ACLs.
     DirBuilder::new().mode(0o700).create(&partial_dir).map_err(file_error(&partial_dir))?;
     let (mut sources, manifest) = create_checkpoints(target)?;
     let (previous, mut backup) = (Backup::newest(dir)?, Backup { dir: partial_dir, manifest });
@@ -106,7 +106,7 @@ fn create_checkpoints(target: &NodeClient) -> Result<(Vec<CheckpointSource>, Jso
 struct CheckpointSource {
     target: NodeClient,
     connection: Connection,
-    /// The node's description of its checkpoint.
+    /// The node's reply to `GYRE BACKUP`, which gives the node's ID and lists the files of its checkpoint.
     node: Json,
 }
 
@@ -117,8 +117,8 @@ impl CheckpointSource {
         Ok(CheckpointSource { node: json(&reply.map_err(|error| target.error(&error))?), target, connection })
     }
 
-    /// Copies the checkpoint's files into `backup`. Returns the number of bytes downloaded, as opposed to
-    /// hard-linked from `previous`.
+    /// Copies the checkpoint's files into `backup`. Returns the number of bytes downloaded, which excludes
+    /// the files that were hard-linked from the `previous` backup.
     fn copy(
         &mut self,
         backup: &Backup,

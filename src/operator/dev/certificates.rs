@@ -1,4 +1,5 @@
-//! A test CA, and a single certificate that it issues, which all nodes and clients share.
+//! Generates a test CA for `gyre dev --tls`, and one certificate signed by that CA. All nodes and clients
+//! share this certificate.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};

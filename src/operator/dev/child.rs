@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_spawn_names_the_node() {
+    fn the_error_for_a_failed_spawn_names_the_node() {
         let dir = tempfile::tempdir().unwrap();
         let spec = DevNodeSpec { number: 7, port: 1, peer_port: 2, dir: dir.path().into() };
         let Err(error) = NodeProcess::start(Path::new("/nonexistent"), &spec, &[], "64mb".as_ref()) else {

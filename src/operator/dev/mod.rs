@@ -65,7 +65,8 @@ pub struct DevOptions {
 pub enum DevError {
     /// A required port would exceed 65535.
     #[error(
-        "{nodes} nodes starting at port {port} need ports up to {port} + {nodes} + 10000, which exceeds 65535; choose a lower --port"
+        "with {nodes} nodes starting at port {port}, a peer port (client port + 10000) would exceed 65535; \
+         choose a lower --port"
     )]
     PortOutOfRange {
         nodes: u16,
@@ -285,7 +286,8 @@ fn wait_for_bootstrap(
     Ok(false)
 }
 
-/// Stops all nodes: SIGTERM, a bounded wait, then SIGKILL. A second signal cuts the wait short.
+/// Stops all nodes: sends them SIGTERM, waits up to [`STOP_TIMEOUT`], and then kills those that are still
+/// running. If `gyre dev` receives a signal in the meantime, such as a second Ctrl-C, it stops waiting.
 fn stop(nodes: &mut [NodeProcess], signals: &mut Signals) {
     let running = nodes.iter_mut().filter_map(|node| node.exit_status().is_none().then_some(())).count();
     if running == 0 {
@@ -315,7 +317,7 @@ fn connection_instructions(node_specs: &[DevNodeSpec], tls: Option<&DevCertifica
     }
     let port = node_specs.first().map_or(6379, |spec| spec.port);
     text += &format!("Nodes and ring:  gyre status{tls} --port {port}   gyre ring{tls} --port {port}\n");
-    text += "Ctrl-C stops all nodes. Kill one to see that the others keep serving.\n\n";
+    text += "Ctrl-C stops all nodes. Kill one node to see that the others keep serving.\n\n";
     text
 }
 

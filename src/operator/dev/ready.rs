@@ -3,8 +3,8 @@
 use super::certificates::DevCertificates;
 use crate::operator::status::NodeClient;
 
-/// Checks that the local node on `port` is ready to serve requests, and knows at least `nodes` nodes. If it
-/// is not ready, the error gives the reason.
+/// Checks that the local node on `port` is ready to serve requests, and that its `CLUSTER INFO` reports at
+/// least `nodes` known nodes. If the node is not ready, the error gives the reason.
 pub(super) fn check(port: u16, tls: Option<&DevCertificates>, nodes: usize) -> Result<(), String> {
     let tls = tls.map(DevCertificates::client_options);
     let target = NodeClient { host: "127.0.0.1".into(), port, user: None, password: None, tls };
@@ -30,7 +30,7 @@ fn check_cluster_info(cluster_info: &str, nodes: usize) -> Result<(), String> {
     }
     let known: usize = field("cluster_known_nodes").parse().unwrap_or(0);
     if known < nodes {
-        return Err(format!("it knows {known} of {nodes} nodes"));
+        return Err(format!("the node knows only {known} of the {nodes} nodes"));
     }
     // Gyre reports a slot as `pfail` if only a minority of the slot's replicas is up. That is the case while
     // the node is still connecting to its peers.
@@ -38,7 +38,7 @@ fn check_cluster_info(cluster_info: &str, nodes: usize) -> Result<(), String> {
     if slots_without_quorum == "0" {
         Ok(())
     } else {
-        Err(format!("{slots_without_quorum} slots have no majority yet"))
+        Err(format!("{slots_without_quorum} slots have no quorum yet"))
     }
 }
 
@@ -52,8 +52,11 @@ mod tests {
             format!("cluster_state:{state}\r\ncluster_slots_pfail:{pfail}\r\ncluster_known_nodes:{known}\r\n")
         };
         assert_eq!(check_cluster_info(&info("ok", 3, 0), 3), Ok(()));
-        assert_eq!(check_cluster_info(&info("ok", 2, 0), 3), Err("it knows 2 of 3 nodes".into()));
-        assert_eq!(check_cluster_info(&info("ok", 3, 9), 3), Err("9 slots have no majority yet".into()));
+        assert_eq!(
+            check_cluster_info(&info("ok", 2, 0), 3),
+            Err("the node knows only 2 of the 3 nodes".into())
+        );
+        assert_eq!(check_cluster_info(&info("ok", 3, 9), 3), Err("9 slots have no quorum yet".into()));
         assert_eq!(check_cluster_info(&info("fail", 3, 0), 3), Err("cluster_state is 'fail'".into()));
         assert!(check_cluster_info("", 1).is_err());
     }

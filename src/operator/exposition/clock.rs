@@ -5,7 +5,7 @@ use super::{MetricFamilies, PeerGauges, float};
 /// The state of this node's clock.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ClockGauges {
-    /// Whether the node trusts its own wall clock, because the clock agrees with the peers' clocks.
+    /// Whether the node's wall clock is *trusted*, which means that it agrees with the peers' clocks.
     pub is_trusted: bool,
     /// The correction that the node adds to its wall clock to match the time of its peers, in microseconds.
     pub correction_us: i64,
@@ -19,10 +19,15 @@ pub struct ClockGauges {
 /// Adds the metrics of this node's clock.
 pub(super) fn add(out: &mut MetricFamilies, clock: &ClockGauges) {
     let is_trusted = u64::from(clock.is_trusted);
-    out.gauge("gyre_clock_trusted", "1 when the node trusts its own wall clock.", is_trusted);
-    let help = "Correction that the node adds to its wall clock.";
+    out.gauge(
+        "gyre_clock_trusted",
+        "1 when this node's wall clock agrees with the clocks of its peers.",
+        is_trusted,
+    );
+    let help = "Correction that this node adds to its wall clock to match the time of its peers.";
     out.float_gauges("gyre_clock_correction_seconds", help, [(&[][..], seconds(clock.correction_us))]);
-    let help = "How far the latest timestamp is in the future; peers reject messages beyond max-clock-drift.";
+    let help = "How far this node's hybrid logical clock is ahead of the current time. Peers reject \
+                messages whose timestamp is ahead by more than max-clock-drift.";
     out.float_gauges("gyre_clock_hlc_ahead_seconds", help, [(&[][..], float(clock.ahead_ms) / 1e3)]);
     let help = "Messages rejected because the sender's clock was too far ahead.";
     out.counter("gyre_clock_rejections_total", help, clock.rejections);
@@ -37,7 +42,8 @@ pub(super) fn add_peers(out: &mut MetricFamilies, peers: &[PeerGauges]) {
     };
     let help = "How far the wall clock of the peer is ahead of this node's.";
     out.float_gauges("gyre_peer_clock_skew_seconds", help, skew(|(ahead, _)| ahead));
-    let help = "Error bound of gyre_peer_clock_skew_seconds, based on the round-trip time and age of the measurement.";
+    let help = "Error bound of gyre_peer_clock_skew_seconds, based on the round-trip time and age of the \
+                measurement.";
     out.float_gauges("gyre_peer_clock_skew_error_seconds", help, skew(|(_, error)| error.cast_signed()));
 }
 

@@ -96,7 +96,7 @@ pub(super) fn with_labels(labels: Labels<'_>) -> Metric {
 }
 
 /// Converts `value` to `f64`, the type of all sample values in the Prometheus format.
-#[expect(clippy::cast_precision_loss, reason = "the exposition format has floats only")]
+#[expect(clippy::cast_precision_loss, reason = "all sample values in the Prometheus format are floats")]
 pub(super) fn float(value: u64) -> f64 {
     value as f64
 }

@@ -22,12 +22,12 @@ pub(super) fn add(out: &mut MetricFamilies, status: &RepairStatus, repair_age_se
         (&[("direction", "out")][..], totals.bytes_sent),
         (&[("direction", "in")][..], totals.bytes_received),
     ];
-    out.counters("gyre_repair_bytes_total", "Bytes of anti-entropy messages.", bytes);
+    out.counters("gyre_repair_bytes_total", "Bytes sent and received by anti-entropy.", bytes);
     let ranges = totals.ranges_compared;
     out.counter("gyre_repair_compared_ranges_total", "Key ranges compared by Merkle digest.", ranges);
     out.counter(
         "gyre_repair_compared_keys_total",
-        "Keys that were compared individually.",
+        "Keys that anti-entropy compared individually because the digests of their range differed.",
         totals.keys_compared,
     );
     out.counter(
@@ -35,7 +35,8 @@ pub(super) fn add(out: &mut MetricFamilies, status: &RepairStatus, repair_age_se
         "Requests served for anti-entropy sessions initiated by peers.",
         totals.steps_served,
     );
-    let help = "Slots whose orphaned rows this node has handed off to the replicas of the slot.";
+    let help = "Slots whose orphaned rows this node has handed off to the replicas of the slot. Orphaned \
+                rows are rows that a node stores although it is not one of their replicas.";
     out.counter("gyre_repair_orphaned_slots_transferred_total", help, totals.orphaned_slots);
     let running = |state: &PairState| matches!(state, PairState::Running { .. });
     let running = status.pairs.iter().filter(|pair| running(&pair.state)).count();
@@ -46,7 +47,7 @@ pub(super) fn add(out: &mut MetricFamilies, status: &RepairStatus, repair_age_se
     );
     out.gauge(
         "gyre_repair_marked_slots",
-        "Slots marked for repair because a hint was dropped.",
+        "Slots that are marked for repair, for example because a hint for one of their keys was dropped.",
         status.marked as u64,
     );
     let help = "Time since the least recently repaired slot completed anti-entropy.";

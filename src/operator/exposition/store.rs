@@ -22,7 +22,7 @@ pub(super) fn add(out: &mut MetricFamilies, stats: &StoreStats) {
     } = stats;
     out.gauge(
         "gyre_disk_free_bytes",
-        "Free space on the store's disk, minus the size of the memtables, which have yet to be written to it.",
+        "Free space on the store's disk, minus the space that the memtables will need when they are flushed.",
         disk.free,
     );
     out.gauge(
@@ -32,15 +32,19 @@ pub(super) fn add(out: &mut MetricFamilies, stats: &StoreStats) {
     );
     out.gauge(
         "gyre_disk_full",
-        "1 while the node rejects all writes except deletes for lack of disk space.",
+        "1 while the disk is full, so that the node rejects all writes except deletes.",
         u64::from(disk.is_full),
     );
     add_merkle_trees(out, tree);
     add_corruption(out, corruption);
-    out.counter("gyre_store_commits_total", "Batches committed.", *commits);
+    out.counter("gyre_store_commits_total", "Batches of rows committed to the store.", *commits);
     out.counter("gyre_store_rows_committed_total", "Rows committed.", *rows_committed);
     out.counter("gyre_row_cache_hits_total", "Reads served from the row cache.", *cache_hits);
-    out.counter("gyre_row_cache_absent_total", "Reads of keys that a Bloom filter ruled out.", *cache_absent);
+    out.counter(
+        "gyre_row_cache_absent_total",
+        "Reads that needed no disk access because a Bloom filter showed that the key does not exist.",
+        *cache_absent,
+    );
     out.counter(
         "gyre_row_cache_misses_total",
         "Reads that missed the row cache and went to RocksDB.",
@@ -54,12 +58,16 @@ pub(super) fn add(out: &mut MetricFamilies, stats: &StoreStats) {
         engine.rows_estimated,
     );
     out.gauge("gyre_rocksdb_memtable_bytes", "Bytes in memtables.", engine.memtable_bytes);
-    out.gauge("gyre_rocksdb_table_bytes", "Bytes in live table files.", engine.table_bytes);
+    out.gauge(
+        "gyre_rocksdb_table_bytes",
+        "Total size of the SST files that RocksDB currently uses.",
+        engine.table_bytes,
+    );
     out.gauge("gyre_rocksdb_block_cache_bytes", "Bytes in the block cache.", engine.block_cache_bytes);
     let readers = engine.table_readers_bytes;
     out.gauge(
         "gyre_rocksdb_table_readers_bytes",
-        "Bytes of indexes and filters outside the block cache.",
+        "Memory used by the indexes and filters of SST files, outside the block cache.",
         readers,
     );
     let levels: Vec<(String, u64)> =
@@ -67,7 +75,7 @@ pub(super) fn add(out: &mut MetricFamilies, stats: &StoreStats) {
     let levels: Vec<_> = levels.iter().map(|(level, files)| ([("level", level.as_str())], *files)).collect();
     out.gauges(
         "gyre_rocksdb_files",
-        "Table files by level.",
+        "SST files, by level of the LSM tree.",
         levels.iter().map(|(labels, files)| (&labels[..], *files)),
     );
     let pending = engine.compaction_pending_bytes;
@@ -77,7 +85,7 @@ pub(super) fn add(out: &mut MetricFamilies, stats: &StoreStats) {
         pending,
     );
     out.gauge("gyre_rocksdb_compactions_running", "Compactions running.", engine.compactions_running);
-    out.gauge("gyre_rocksdb_flushes_running", "Flushes running.", engine.flushes_running);
+    out.gauge("gyre_rocksdb_flushes_running", "Memtable flushes running.", engine.flushes_running);
     let delayed_rate = engine.delayed_write_rate;
     out.gauge(
         "gyre_rocksdb_delayed_write_bytes_per_second",
@@ -87,7 +95,11 @@ pub(super) fn add(out: &mut MetricFamilies, stats: &StoreStats) {
     let stopped = u64::from(engine.write_stopped);
     out.gauge("gyre_rocksdb_write_stopped", "1 while writes wait for compaction.", stopped);
     let errors = engine.background_errors;
-    out.counter("gyre_rocksdb_background_errors_total", "Errors of flushes and compactions.", errors);
+    out.counter(
+        "gyre_rocksdb_background_errors_total",
+        "Errors in memtable flushes and compactions.",
+        errors,
+    );
 }
 
 /// Adds the metrics of the Merkle trees. A *segment* is a sixteenth of a slot. A commit marks the segments
@@ -97,18 +109,30 @@ fn add_merkle_trees(out: &mut MetricFamilies, tree: &TreeStats) {
     out.gauge("gyre_merkle_leaves", "Leaves of the Merkle trees.", tree.leaves);
     out.gauge("gyre_merkle_bytes", "Bytes of the Merkle trees on disk, before compression.", tree.bytes);
     let dirty = tree.dirty_segments;
-    out.gauge("gyre_merkle_dirty_segments", "Segments (1/16 of a slot each) that must be rehashed.", dirty);
-    let stale = tree.stale_slots;
     out.gauge(
-        "gyre_merkle_stale_slots",
-        "Slots without a usable Merkle tree, which must be fully rehashed.",
-        stale,
+        "gyre_merkle_dirty_segments",
+        "Segments (sixteenths of a slot) that have changed, so that their Merkle digests must be recomputed.",
+        dirty,
     );
+    let stale = tree.stale_slots;
+    out.gauge("gyre_merkle_stale_slots", "Slots whose entire Merkle tree must be recomputed.", stale);
     let marks = tree.marks_written;
-    out.counter("gyre_merkle_dirty_marks_total", "Times that a commit marked a segment dirty.", marks);
+    out.counter(
+        "gyre_merkle_dirty_marks_total",
+        "Times that a commit marked a segment (a sixteenth of a slot) as changed.",
+        marks,
+    );
     let segments = tree.segments_hashed;
-    out.counter("gyre_merkle_hashed_segments_total", "Segments rehashed.", segments);
-    out.counter("gyre_merkle_hashed_keys_total", "Keys rehashed.", tree.keys_hashed);
+    out.counter(
+        "gyre_merkle_hashed_segments_total",
+        "Segments (sixteenths of a slot) whose Merkle digests were recomputed.",
+        segments,
+    );
+    out.counter(
+        "gyre_merkle_hashed_keys_total",
+        "Keys that were hashed to recompute Merkle digests.",
+        tree.keys_hashed,
+    );
 }
 
 fn add_corruption(out: &mut MetricFamilies, corruption: &CorruptionStats) {
@@ -121,7 +145,7 @@ fn add_corruption(out: &mut MetricFamilies, corruption: &CorruptionStats) {
     let salvage_pending = u64::from(corruption.needs_salvage);
     out.gauge(
         "gyre_salvage_pending",
-        "1 while a salvage of the corrupted store is pending.",
+        "1 while the store is corrupted and its readable data has yet to be salvaged into a new store.",
         salvage_pending,
     );
     let salvages = corruption.salvages;

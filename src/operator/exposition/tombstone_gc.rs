@@ -4,7 +4,7 @@ use gyre_cluster::tombstone_gc::GcStatus;
 
 use super::MetricFamilies;
 
-/// Adds the metrics of tombstone GC. `watermark_age_seconds` is the age of the lowest GC watermark among this
+/// Adds the metrics of tombstone GC. `watermark_age_seconds` is the age of the oldest GC watermark among this
 /// node's slots.
 pub(super) fn add(out: &mut MetricFamilies, status: &GcStatus, watermark_age_seconds: Option<u64>) {
     let (keys, rows) = (status.keys_purged, status.rows_purged);
@@ -24,11 +24,16 @@ pub(super) fn add(out: &mut MetricFamilies, status: &GcStatus, watermark_age_sec
         rows,
     );
     let waiting = status.slots_waiting as u64;
-    out.gauge("gyre_tombstone_gc_pending_slots", "Slots waiting for tombstone GC.", waiting);
-    let help =
-        "Nodes that block tombstone GC because they are down or have yet to hand off old rows to others.";
+    out.gauge(
+        "gyre_tombstone_gc_pending_slots",
+        "Slots in which tombstone GC has yet to remove the rows of deleted and expired keys.",
+        waiting,
+    );
+    let help = "Nodes that block tombstone GC because they are down, or because they hold old rows that \
+                they have yet to hand off to other nodes.";
     out.gauge("gyre_tombstone_gc_blocking_nodes", help, status.blocked_by().len() as u64);
-    let help = "Age of the lowest GC watermark among this node's slots.";
+    let help = "Age of the oldest GC watermark among this node's slots. Only tombstones that are older than \
+                the watermark of their slot can be removed.";
     out.gauges(
         "gyre_tombstone_gc_watermark_age_seconds",
         help,

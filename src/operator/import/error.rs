@@ -21,14 +21,18 @@ pub enum ImportError {
     /// A file cannot be read or written, or its contents are invalid.
     #[error("{}: {error}", file.display())]
     File { file: PathBuf, error: gyre_rdb::Error },
-    /// The source is a directory, but it lacks the manifest that the directory of an append-only file has.
+    /// The source is a directory, but has no manifest, so it is not the directory of an append-only file.
     #[error("{}: the directory has no .manifest file; specify a dump.rdb or an appendonlydir", directory.display())]
     NoManifest { directory: PathBuf },
     /// The manifest lists no files, or has a malformed line.
     #[error("{}: the manifest is empty or corrupt; nothing was imported", file.display())]
     BadManifest { file: PathBuf },
     /// The append-only file contains a `SWAPDB` command.
-    #[error("{}: Gyre does not support the SWAPDB in this file; run BGREWRITEAOF first, or import a dump.rdb", file.display())]
+    #[error(
+        "{}: the file contains SWAPDB, which Gyre does not support; run BGREWRITEAOF in Redis first, or \
+         import a dump.rdb",
+        file.display()
+    )]
     UnsupportedSwapDb { file: PathBuf },
     /// The source is neither a URL nor an existing file.
     #[error("{name}: No such file or directory. To import from a server, use redis://HOST:PORT")]
@@ -47,8 +51,8 @@ pub enum ImportError {
     /// The handlers for SIGINT and SIGTERM cannot be installed.
     #[error("cannot handle signals: {0}")]
     Signals(io::Error),
-    /// `count` keys or commands could not be imported. All other keys and commands were imported.
-    #[error("{count} could not be imported:\n  {examples}")]
+    /// `count` keys, commands or function libraries could not be imported. Everything else was imported.
+    #[error("of the keys, commands and function libraries, {count} could not be imported:\n  {examples}")]
     Incomplete { count: u64, examples: String },
 }
 
@@ -80,7 +84,9 @@ impl ImportError {
     fn into_reason(self) -> String {
         match self {
             ImportError::Cluster(error) => error.to_string(),
-            ImportError::Staging { reason } => format!("the staging node: {reason}"),
+            ImportError::Staging { reason } => {
+                format!("the temporary node that replays the file has failed: {reason}")
+            }
             other => other.to_string(),
         }
     }

@@ -24,8 +24,8 @@ pub fn export(target: &NodeClient, path: &Path) -> Result<(), ImportError> {
         Ok(summary)
     });
     if written.is_err() {
-        // Ignore a failure to remove the file: it may never have been created, and the error of the export
-        // itself is reported below.
+        // Ignore a failure to remove the partial file, which may never have been created. The error that made
+        // the export fail is reported below.
         let _ = fs::remove_file(partial_path);
     }
     println!("{} in {:.1} s", written?.text(), started.elapsed().as_secs_f64());

@@ -92,13 +92,13 @@ fn open(file: &Path, bar: &ProgressBar) -> Result<impl BufRead, ImportError> {
     Ok(BufReader::with_capacity(BUFFER_BYTES, bar.wrap_read(opened)))
 }
 
-/// Whether `input` begins with the magic string of an RDB file, `REDIS` or `VALKEY`.
+/// Whether `input` begins with the first three letters of an RDB file's magic string, `REDIS` or `VALKEY`.
 fn begins_with_rdb(input: &mut impl BufRead) -> bool {
     input.fill_buf().is_ok_and(|head| head.starts_with(b"RED") || head.starts_with(b"VAL"))
 }
 
-/// Validates all of `file`, and returns whether it has commands. As in Redis, only the last file may end in
-/// the middle of a command.
+/// Validates all of `file`, and returns whether it contains commands. `is_last` means that `file` is the last
+/// of the files to import. As in Redis, only that file may end in the middle of a command.
 fn validate_file(file: &Path, is_last: bool, bar: &ProgressBar) -> Result<bool, ImportError> {
     let (mut input, to_error) = (open(file, bar)?, |error| ImportError::file(file, error));
     if begins_with_rdb(&mut input) {
@@ -133,8 +133,9 @@ fn manifest_files(directory: &Path) -> Result<Vec<PathBuf>, ImportError> {
     Ok(names.into_iter().map(|name| directory.join(name)).collect())
 }
 
-/// The names of the files to import from `manifest`, whose lines have the form
-/// `file NAME seq NUMBER type b|i|h`. Files of type `h` (history) are obsolete, and are left out.
+/// The names of the files to import, according to `manifest`. Each line of a manifest has the form
+/// `file NAME seq NUMBER type TYPE`, where the type is `b` (base), `i` (incremental) or `h` (history).
+/// History files are obsolete, and are left out.
 ///
 /// Returns `None` if the manifest lists no file to import. Also returns `None` if a line is malformed,
 /// because skipping the line would silently drop the writes in the file that it names.
@@ -199,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_manifest_yields_its_files_in_order_and_skips_history() {
+    fn parsing_a_manifest_returns_its_files_in_order_without_the_history_files() {
         let text = "file a.aof.2.base.rdb seq 2 type b\nfile a.aof.1.incr.aof seq 1 type h\nfile \"a b.aof.2.incr.aof\" seq 2 type i\n";
         assert_eq!(parse_manifest(text).unwrap(), ["a.aof.2.base.rdb", "a b.aof.2.incr.aof"]);
         assert_eq!(parse_manifest(&format!("{text}file a.aof.3.in")), None);

@@ -34,12 +34,14 @@ const EXAMPLES_MAX: usize = 10;
 
 /// Tells the operator how to recognize an unfinished import. It is printed before the import starts, because
 /// a process that is killed by SIGKILL cannot print anything.
-const START_NOTICE: &str = "Importing. If no summary follows, keys are missing: run the same command again.";
+const START_NOTICE: &str = "Importing. If no summary follows, keys are missing because the import was \
+                            interrupted. In that case, run the same command again.";
 /// The message that describes the state of the cluster after an import has stopped early.
 const UNFINISHED: &str = "The import is unfinished: keys are missing, but every key that was written is complete and has the right \
                           TTL. Run the same command again to finish it";
 
-/// Counts of imported, skipped and failed keys and commands.
+/// Counts of the keys and commands that were imported, were skipped or have failed. An export also uses this
+/// type, to count the keys that it has written.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ImportSummary {
     /// Keys that were written.
@@ -93,7 +95,7 @@ impl ImportSummary {
     fn text(&self) -> String {
         let mut text = format!("{} keys", HumanCount(self.keys));
         if self.commands > 0 {
-            text += &format!(", {} commands", HumanCount(self.commands));
+            text += &format!(", {} commands replayed", HumanCount(self.commands));
         }
         if self.existing > 0 {
             text += &format!("; {} more already existed", HumanCount(self.existing));
@@ -102,8 +104,9 @@ impl ImportSummary {
     }
 }
 
-/// Imports all keys from `source`: a server URL, an RDB file, an append-only file or its directory. With
-/// `keep_existing`, existing keys are not replaced.
+/// Imports all keys from `source` into the cluster of the node `target`. The source is a server URL, an RDB
+/// file, an append-only file, or the directory of an append-only file. With `keep_existing`, keys that
+/// already exist in the cluster are not replaced.
 pub fn import(target: &NodeClient, source: &str, keep_existing: bool) -> Result<(), ImportError> {
     let started = Instant::now();
     let is_server = source.contains("://");
@@ -148,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn summaries_add_up_and_keep_a_few_example_failures() {
+    fn adding_summaries_sums_their_counts_and_keeps_only_the_first_few_example_failures() {
         let mut summary = ImportSummary { keys: 1_000, existing: 2, ..ImportSummary::default() };
         (0..20).for_each(|number| summary.fail(format!("key{number}").as_bytes(), "no"));
         summary.add(summary.clone());

@@ -36,8 +36,8 @@ const DEADLINE_MS_MAX: u64 = i64::MAX.unsigned_abs();
 const BATCH_COMMANDS: usize = 1_000;
 const BATCH_BYTES: usize = 1 << 20;
 
-/// The name of the staging node in error messages.
-const STAGING_NAME: &str = "the staging node";
+/// How error messages refer to the staging node.
+const STAGING_NAME: &str = "the temporary node that replays the file";
 
 /// A command's name and arguments.
 type CommandArgs = Vec<Vec<u8>>;
@@ -68,8 +68,8 @@ impl AofReplay {
         &self.staging.target
     }
 
-    /// Runs `commands`. As in Redis, a truncated last command is ignored, and so is a last transaction
-    /// without `EXEC`.
+    /// Runs `commands`, which are read from `file`, on the staging node. As in Redis, the last command is
+    /// ignored if it is truncated, and the last transaction is ignored if it has no `EXEC`.
     pub(super) fn run<R: BufRead>(
         &mut self,
         commands: AofReader<R>,
@@ -142,7 +142,7 @@ impl AofReplay {
                     )));
                 }
                 _ if reads_incomplete_key(db, args, &summary.incomplete_keys) => {
-                    ("the command reads a key that is skipped".into(), true)
+                    ("the command reads a key that could not be imported".into(), true)
                 }
                 Value::ServerError(error) => (sink::error_text(&error), !fails_in_redis_too(&error)),
                 _ => {
@@ -158,8 +158,8 @@ impl AofReplay {
                 summary.incomplete_keys.insert((db, key.to_vec()));
             }
             if has_diverged && table::find_by_args(args).is_some_and(Command::runs_script) {
-                reason +=
-                    "; keys that the script writes without declaring them are imported without its changes";
+                reason += "; if the script writes keys that it does not declare, those keys are imported \
+                           without the script's changes";
             }
             summary.fail(&label(), &reason);
         }
@@ -186,8 +186,9 @@ impl AofReplay {
                 if !incomplete.is_empty() && incomplete.contains(&(db, key.name.clone())) {
                     return Ok(());
                 }
-                // Two kinds of deadline are copied unchanged. One that came from a relative TTL was never
-                // postponed. One that equals `DEADLINE_MS_MAX` was capped, so its original value is unknown.
+                // Undo the postponement of the deadline, with two exceptions. A deadline that came from a
+                // relative TTL was never postponed. A deadline that equals `DEADLINE_MS_MAX` was capped when
+                // it was postponed, so its original value is unknown.
                 let is_postponed = |at: &u64| (POSTPONEMENT_MS..DEADLINE_MS_MAX).contains(at);
                 key.expiry_ms =
                     key.expiry_ms.map(|at| if is_postponed(&at) { at - POSTPONEMENT_MS } else { at });
@@ -200,12 +201,13 @@ impl AofReplay {
     }
 }
 
-/// The deadline that the staging node gets in place of `at_ms`.
+/// The postponed deadline that is stored on the staging node in place of the real deadline `at_ms`.
 pub(super) fn postponed(at_ms: u64) -> u64 {
     at_ms.saturating_add(POSTPONEMENT_MS).min(DEADLINE_MS_MAX)
 }
 
-/// The databases and names of the keys that the command `args` may change in database `db`.
+/// The database and name of each key that the command `args` may change when it runs with database `db`
+/// selected.
 fn written_keys(db: u64, args: Args<'_>) -> Vec<(u64, &[u8])> {
     // For an unknown command, assume the common case: the first argument is the key.
     let Some(command) = table::find_by_args(args) else {

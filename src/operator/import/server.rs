@@ -27,7 +27,7 @@ const SCAN_COUNT: usize = 1_000;
 /// `PIPELINE_REPLY_BYTES`.
 const PIPELINE_KEYS_INITIAL: usize = 64;
 const PIPELINE_REPLY_BYTES: usize = 4 << 20;
-/// The size of the longest string that is decoded and written with `SET`. A longer string is passed to
+/// The maximum size of a string that is decoded and written with `SET`. A longer string is passed to
 /// `RESTORE` as a `DUMP` payload.
 const STRING_BYTES_MAX: u64 = 1 << 30;
 
@@ -61,8 +61,8 @@ impl DumpedKey {
 pub(super) enum ExpirySource {
     /// With `PEXPIRETIME`, which needs Redis 7.
     Absolute,
-    /// With `PTTL`. The deadline is the TTL plus the current time on the clock of the destination, which is
-    /// `skew_ms` ahead of this machine's clock.
+    /// With `PTTL`. The deadline is the TTL plus the current time on the node to which the key is copied.
+    /// That node's clock is `skew_ms` ahead of this machine's clock.
     Relative { skew_ms: i64 },
 }
 
@@ -86,8 +86,8 @@ impl ExpirySource {
         }
     }
 
-    /// The offset, in milliseconds, that converts a reply to [`ExpirySource::command`] to a deadline. For
-    /// `PTTL` this is the current Unix time, so call it as soon as the reply has arrived.
+    /// The number of milliseconds to add to the result of [`ExpirySource::command`] to obtain a deadline. For
+    /// `PTTL` that number is the current Unix time, so call this method as soon as the result has arrived.
     fn origin_ms(self) -> u64 {
         match self {
             ExpirySource::Absolute => 0,
@@ -117,7 +117,7 @@ pub(super) fn import(
             libraries.iter().try_for_each(|library| load_library(target, library, &mut summary))?;
         }
         Err(error) if error.code().is_some() => {
-            summary.fail(b"functions (FUNCTION LIST)", &error.to_string());
+            summary.fail(b"function libraries (FUNCTION LIST)", &error.to_string());
         }
         Err(error) => return Err(to_error(error)),
     }
@@ -176,7 +176,7 @@ fn import_from(
     Ok(())
 }
 
-/// Returns the numbers of all databases of the server, and the approximate total number of keys. Databases
+/// Returns the indexes of all databases of the server, and the approximate total number of keys. Databases
 /// that `INFO` reports as empty are included, because the server may be a Gyre node, whose key counts in
 /// `INFO` can be out of date.
 pub fn databases(connection: &mut Connection) -> Result<(Vec<u64>, u64), RedisError> {

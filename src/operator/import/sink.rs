@@ -41,8 +41,8 @@ struct Batch {
     commands: Vec<u8>,
 }
 
-/// The destination of imported keys. It collects their writes in batches, which its writer threads send to
-/// one node.
+/// The destination of imported keys. It groups the commands that write the keys into batches, and several
+/// writer threads send the batches to one node of the cluster.
 pub struct Sink {
     keep_existing: bool,
     batch: Batch,
@@ -52,7 +52,8 @@ pub struct Sink {
 }
 
 impl Sink {
-    /// Opens the connections. With `keep_existing`, existing keys are not replaced.
+    /// Starts the writer threads, each with its own connection to `target`. With `keep_existing`, keys that
+    /// already exist in the cluster are not replaced.
     pub fn open(target: &NodeClient, keep_existing: bool) -> Result<Sink, ImportError> {
         // The queue is bounded, so the thread that reads the source blocks if the writer threads fall behind.
         let (queue, batches) = mpsc::sync_channel(CONNECTIONS);
@@ -91,6 +92,8 @@ impl Sink {
         Ok(())
     }
 
+    /// Passes the current batch to the writer threads. If they have all failed, returns the error of one of
+    /// them.
     fn flush(&mut self) -> Result<(), ImportError> {
         let batch = std::mem::take(&mut self.batch);
         if !batch.keys.is_empty() && self.queue.send(batch).is_err() {
@@ -151,7 +154,7 @@ fn command(key: &[u8], expiry_ms: Option<u64>, value: ImportValue<'_>, keep_exis
     }
 }
 
-/// Connects with timeouts long enough for slow commands.
+/// Connects to `target`, with read and write timeouts that are long enough for slow commands.
 pub fn connect(target: &NodeClient) -> Result<redis::Connection, CliError> {
     let connection = target.connect()?;
     let result = connection.set_read_timeout(Some(TIMEOUT)).and(connection.set_write_timeout(Some(TIMEOUT)));
@@ -198,8 +201,8 @@ impl BatchWriter {
         }
     }
 
-    /// Sends `count` pipelined `commands` and returns their replies. If this returns an error, the caller
-    /// should send the commands again.
+    /// Sends `commands`, an encoded pipeline of `count` commands, and returns the replies. If this returns an
+    /// error, the caller should send the commands again.
     fn send_pipeline(&mut self, commands: &[u8], count: usize) -> Result<Vec<Value>, CliError> {
         let replies = self.connection.req_packed_commands(commands, 0, count);
         let replies = replies.map_err(|error| self.target.error(&error))?;

@@ -44,7 +44,7 @@ const SETTINGS: [(&str, &str); 12] = [
     ("GYRE_LOG_LEVEL", "error"),
 ];
 
-/// A running staging node. Dropping it stops the node and removes its data.
+/// A running staging node. Dropping this value stops the node and removes the node's data.
 pub(super) struct StagingNode {
     /// A client for the staging node, with the node's address and random password.
     pub(super) target: NodeClient,
@@ -57,7 +57,8 @@ impl StagingNode {
         let mut staging = StagingNode::spawn().map_err(ImportError::staging)?;
         let deadline = Instant::now() + START_TIMEOUT;
         loop {
-            // A write is rejected until the node has bootstrapped and has finished checking its clock.
+            // Probe with a harmless write. The node rejects writes until it has bootstrapped and has finished
+            // checking its clock.
             let probe = staging.target.query(&["FLUSHDB"]);
             if let Some(status) = staging.supervisor.try_wait().map_err(ImportError::staging)? {
                 return Err(ImportError::staging(format!("the node did not start ({status})")));

@@ -1,4 +1,5 @@
-//! `gyre hot`: sums the `GYRE HOTKEYS` replies of all nodes.
+//! `gyre hot`: asks every live node for its most frequently accessed keys (`GYRE HOTKEYS`), and adds up the
+//! access rates that the nodes report for each key.
 
 use std::collections::HashMap;
 
@@ -31,6 +32,7 @@ pub fn hot(target: &NodeClient, as_json: bool) -> Result<(), CliError> {
     print(&keys.collect(), as_json, text)
 }
 
+/// Maximum number of keys in the output.
 const KEYS_SHOWN: usize = 20;
 
 fn text(keys: &Json) -> String {

@@ -12,9 +12,9 @@ use super::{CliError, NodeClient, field, json, print, table};
 
 /// Interval at which the nodes are polled for progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// The repair counts as done once this many consecutive polls have found no running or waiting session. One
-/// poll is not enough, because a session that one node has just requested from another appears only at the
-/// next poll.
+/// The repair counts as done once this many consecutive polls have found no running or waiting session. (In a
+/// *session*, two nodes compare the slots that they share.) One poll is not enough, because a session that
+/// one node has just asked another node to start appears only at the next poll.
 const IDLE_POLLS_UNTIL_DONE: u32 = 3;
 
 /// The data to repair.
@@ -76,14 +76,14 @@ pub fn status(target: &NodeClient, as_json: bool) -> Result<(), CliError> {
 /// One progress bar per anti-entropy session.
 struct ProgressBars {
     /// The display that holds all bars; `None` if no bars are shown.
-    all: Option<MultiProgress>,
+    display: Option<MultiProgress>,
     /// The bar of each running session, by the IDs of the reporting node and of its peer.
     bars: BTreeMap<(String, String), ProgressBar>,
 }
 
 impl ProgressBars {
     fn new(is_shown: bool) -> ProgressBars {
-        ProgressBars { all: is_shown.then(MultiProgress::new), bars: BTreeMap::new() }
+        ProgressBars { display: is_shown.then(MultiProgress::new), bars: BTreeMap::new() }
     }
 
     /// Updates the bars from one node's status. Returns whether the node has running or waiting sessions.
@@ -96,14 +96,14 @@ impl ProgressBars {
             let key = (node.clone(), field(peer, "id"));
             if state == "running" {
                 let message = format!(
-                    "{} with {}: {} rows in, {} out",
+                    "node {} with peer {}: {} rows received, {} sent",
                     short_id(&node),
                     field(peer, "address"),
                     field(peer, "rows-pulled"),
                     field(peer, "rows-pushed")
                 );
-                if let Some(all) = &self.all {
-                    let bar = self.bars.entry(key).or_insert_with(|| all.add(bar()));
+                if let Some(display) = &self.display {
+                    let bar = self.bars.entry(key).or_insert_with(|| display.add(bar()));
                     bar.set_length(count(peer, "slots-total"));
                     bar.set_position(count(peer, "slots-done"));
                     bar.set_message(message);
@@ -131,14 +131,15 @@ fn text(status: &Json) -> String {
         0 => "on request only".to_string(),
         seconds => format!("every {seconds} s"),
     };
-    let mut text = format!("Node     {}, {interval}, up to {} records/s\n", get("node"), get("rate"));
+    let mut text = format!("Node     {}\n", get("node"));
+    text += &format!("Repair   runs {interval}, and transfers up to {} records/s\n", get("rate"));
     let (oldest, slot) = (get("oldest-unverified-seconds"), get("oldest-unverified-slot"));
     text += &format!(
-        "Oldest   slot {slot} was repaired {oldest} s ago; {} slots are marked for repair\n",
+        "Slots    the least recently repaired is slot {slot} ({oldest} s ago); {} are marked for repair\n",
         get("marked-slots")
     );
     text += &format!(
-        "Totals   {} sessions completed, {} aborted; rows {} out, {} in; bytes {} out, {} in\n",
+        "Totals   {} sessions completed, {} failed; {} rows sent, {} received; {} bytes sent, {} received\n",
         get("completed"),
         get("failed"),
         get("rows-sent"),
@@ -147,7 +148,7 @@ fn text(status: &Json) -> String {
         get("bytes-received")
     );
     text += &format!(
-        "Trees    {} keys, {} bytes, {} segments to rehash\n\n",
+        "Merkle   the trees cover {} keys and use {} bytes; {} changed key ranges must be rehashed\n\n",
         get("tree-keys"),
         get("tree-bytes"),
         get("dirty-segments")
@@ -175,8 +176,17 @@ fn text(status: &Json) -> String {
         let [failures, last_error, id] = ["failures", "last-error", "id"].map(|name| field(peer, name));
         [address, state, initiator.to_string(), slots, done, total, oldest, failures, last_error, id]
     });
-    text + &table(&header, rows)
+    text + &table(&header, rows) + LEGEND
 }
+
+/// Explains the table of peers in the output of `gyre repair`.
+const LEGEND: &str = "
+Each row is a peer that shares slots with this node. SLOTS: the number of shared slots.
+INITIATOR: whether this node (local) or the peer starts the anti-entropy sessions between the two.
+DONE, TOTAL: the slots compared so far, and all slots to compare, in the running or requested session.
+OLDEST s: the seconds since the least recently repaired slot was compared with the peer.
+FAILURES: the number of consecutive failed sessions.
+";
 
 fn peers(status: &Json) -> &[Json] {
     status.get("peers").and_then(Json::as_array).map(Vec::as_slice).unwrap_or_default()
@@ -263,14 +273,19 @@ mod tests {
     fn a_terminal_shows_a_bar_for_each_running_session() {
         let terminal = Terminal::default();
         let target = ProgressDrawTarget::term_like(Box::new(terminal.clone()));
-        let mut bars =
-            ProgressBars { all: Some(MultiProgress::with_draw_target(target)), bars: BTreeMap::default() };
+        let mut bars = ProgressBars {
+            display: Some(MultiProgress::with_draw_target(target)),
+            bars: BTreeMap::default(),
+        };
         let shown = || terminal.0.lock().unwrap().clone();
         bars.show(&status("waiting"));
         assert_eq!(shown(), "", "a waiting session has no bar");
         bars.show(&status("running"));
         let text = shown();
-        assert!(text.contains("5/10 slots") && text.contains("00ab00ab with a:1: 7 rows in"), "{text}");
+        assert!(
+            text.contains("5/10 slots") && text.contains("00ab00ab with peer a:1: 7 rows received"),
+            "{text}"
+        );
         assert_eq!(bars.bars.len(), 1);
         bars.show(&status("idle"));
         assert!(
@@ -286,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repair_is_done_when_no_session_is_running_or_waiting() {
+    fn a_node_is_busy_only_while_a_session_is_running_or_waiting() {
         let mut bars = ProgressBars::new(false);
         let busy = ["running", "waiting", "idle", "down"].map(|state| bars.show(&status(state)));
         assert_eq!(busy, [true, true, false, false]);

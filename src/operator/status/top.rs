@@ -123,8 +123,10 @@ fn draw(frame: &mut Frame<'_>, overview: &Overview) {
         let (duration, ago) = (micros(Some(slow.duration_us)), seconds(slow.age_seconds));
         vec![slow.command.clone(), duration, ago, slow.node.clone(), slow.client.clone()]
     });
-    frame
-        .render_widget(table(&["SLOW COMMAND", "TOOK", "AGO", "NODE", "CLIENT"], slow, bottom.width), bottom);
+    frame.render_widget(
+        table(&["SLOW COMMAND", "DURATION", "AGE", "NODE", "CLIENT"], slow, bottom.width),
+        bottom,
+    );
 }
 
 fn headline(
@@ -134,13 +136,15 @@ fn headline(
     let (calls, errors, p99) = (traffic.per_second, traffic.errors_per_second, micros(traffic.p99_us));
     let mut text = Text::from(vec![
         format!("{cluster} ").bold() + format!("{state}: {reason}").fg(color),
-        format!("{calls:.0} calls/s, {errors:.0} errors/s, p99 {p99}").bold() + "   q quits".dim(),
+        format!("{calls:.0} calls/s, {errors:.0} errors/s, p99 {p99}").bold() + "   press q to quit".dim(),
     ]);
     text.extend(transition.iter().chain(warnings).map(|note| note.clone().yellow()));
     text
 }
 
-/// The cells of one node's row in the table of nodes.
+/// The cells of one node's row in the table of nodes. `HINTS` is the number of keys that the node has yet to
+/// deliver by hinted handoff. `REPAIR AGE` is the time since the node's least recently repaired slot was
+/// repaired.
 fn node(NodeOverview { address, state, streamed_percent, traffic, load, .. }: &NodeOverview) -> Vec<String> {
     let progress = streamed_percent.map(|percent| format!(" {percent}%")).unwrap_or_default();
     let mut row = vec![address.clone(), format!("{state}{progress}")];
@@ -208,7 +212,7 @@ mod tests {
     use crate::client::monitoring::report::NodeLoad;
 
     #[test]
-    fn a_narrow_terminal_drops_columns_but_never_truncates_numbers() {
+    fn in_a_narrow_terminal_columns_are_omitted_but_numbers_are_never_truncated() {
         let load = Some(NodeLoad { hints: 123_456_789, clients: 987_654_321, ..NodeLoad::default() });
         let nodes = vec![NodeOverview { address: "10.0.0.1:6379".into(), load, ..NodeOverview::default() }];
         let overview = Overview { nodes, ..Overview::default() };

@@ -11,9 +11,9 @@ use super::{CliError, NodeClient, field, json, print, table};
 
 /// Interval at which the node is polled for progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The wait ends once this many consecutive polls (five seconds) have found no ring transition in progress.
-/// One poll is not enough, because the queried node may not yet know of a new node that has just started and
-/// is about to join.
+/// [`wait_for_transition`] returns once this many consecutive polls, which take five seconds, have found no
+/// ring transition in progress. One poll is not enough, because the queried node may not yet know of a new
+/// node that has just started and is about to join.
 const IDLE_POLLS_UNTIL_DONE: u32 = 10;
 
 /// Output options.
@@ -32,8 +32,8 @@ pub fn show(target: &NodeClient, OutputOptions { as_json, wait }: OutputOptions)
     print(&json(&target.query(&["GYRE", "TOPOLOGY"])?), as_json, text)
 }
 
-/// Sends `GYRE TOPOLOGY` with the arguments `args`. On a terminal, shows progress until the transition
-/// completes; interrupting the command does not cancel the transition.
+/// Requests a ring transition by sending `GYRE TOPOLOGY` with the arguments `args`. On a terminal, shows
+/// progress until the transition completes. Interrupting the CLI command does not cancel the transition.
 pub fn request_change(target: &NodeClient, args: &[&str], output: OutputOptions) -> Result<(), CliError> {
     let command: Vec<&str> = ["GYRE", "TOPOLOGY"].iter().chain(args).copied().collect();
     target.query(&command)?;
@@ -68,14 +68,14 @@ fn nodes(status: &Json) -> &[Json] {
 
 fn text(status: &Json) -> String {
     let (epoch, factor) = (field(status, "epoch"), field(status, "replication-factor"));
-    let mut text = format!("Ring     epoch {epoch}, replication factor {factor}\n");
+    let mut text = format!("Ring        epoch {epoch}, replication factor {factor}\n");
     text += &match field(status, "step").as_str() {
-        "none" => "Change   none in progress\n".to_string(),
-        step => format!("Change   {step}: {} %\n", percent(status)),
+        "none" => "Transition  none in progress\n".to_string(),
+        step => format!("Transition  the current step is {step}, {} % done\n", percent(status)),
     };
     text += &match field(status, "waiting").as_str() {
         "-" => String::new(),
-        waiting => format!("Waiting  {waiting}\n"),
+        waiting => format!("Status      {waiting}\n"),
     };
     text.push('\n');
     let rows = nodes(status).iter().map(|node| {
@@ -91,7 +91,7 @@ fn text(status: &Json) -> String {
         };
         [field(node, "address"), field(node, "state"), progress, copied, speed, left, field(node, "id")]
     });
-    text + &table(&["ADDRESS", "STATE", "PROGRESS", "COPIED", "SPEED", "LEFT", "NODE"], rows)
+    text + &table(&["ADDRESS", "STATE", "PROGRESS", "COPIED", "SPEED", "TIME LEFT", "NODE"], rows)
 }
 
 #[cfg(test)]
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_output_shows_the_step_what_it_waits_for_and_each_node() {
+    fn the_output_shows_the_current_step_the_reason_for_waiting_and_the_progress_of_each_node() {
         let status = serde_json::json!({
             "epoch": 2, "replication-factor": 3, "step": "streaming", "waiting": "waiting for node 00ab",
             "nodes": [
@@ -110,11 +110,11 @@ mod tests {
         });
         let shown = text(&status);
         for part in [
-            "streaming: 25 %",
-            "Waiting  waiting for node 00ab",
-            "b:2      joining  25 %    2.00 KiB  1.00 KiB/s  6 s",
+            "the current step is streaming, 25 % done",
+            "Status      waiting for node 00ab",
+            "b:2      joining  25 %      2.00 KiB  1.00 KiB/s  6 s",
         ] {
-            assert!(shown.contains(part), "{part} in {shown}");
+            assert!(shown.contains(part), "{part} is missing from\n{shown}");
         }
     }
 }

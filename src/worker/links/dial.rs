@@ -27,9 +27,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
-/// The destination of a dial task.
+/// The destination of a *dial task*: a task that runs [`maintain_link`] to keep one outbound link open.
 pub enum DialTarget {
-    /// A seed, by its index in the settings.
+    /// A seed, identified by its index in the `seeds` setting.
     Seed(usize),
     /// A member, at its address in the topology.
     Member(NodeId),
@@ -121,7 +121,7 @@ async fn back_off(worker: &Worker, target: &DialTarget, delay_max: Duration) {
     }
 }
 
-/// Whether any member lacks a link from this worker.
+/// Whether there is another member to which this worker has no outbound link.
 fn is_any_member_unconnected(worker: &Worker) -> bool {
     let topology = worker.node().topology.load();
     let Some(topology) = topology.as_ref() else { return false };
@@ -177,9 +177,9 @@ async fn connect(worker: &Rc<Worker>, address: &str, target: &DialTarget) -> Res
             // Replies outstanding on the replaced link are lost.
             tick.core.peer_down(tick.shell, tick.now, id);
         }
-        // The first message must be a `Ping`, whose reply tells this node the peer's time. If this node's
-        // clock is too far ahead, the peer closes the link when it receives any other kind of message, and
-        // this node needs the reply to the `Ping` in order to correct its clock.
+        // The first message must be a `Ping`. If this node's clock is too far ahead, the peer answers a
+        // `Ping`, but closes the link as soon as it receives any other kind of message. The answer contains
+        // the peer's time, which this node needs in order to correct its clock.
         tick.shell.outboxes.send(id, &Message::Ping { nonce: tick.now.mono.0 }, tick.node.clock.now());
         tick.core.peer_up(tick.shell, id);
         tick.worker.clients().send_subscriptions(tick, id);

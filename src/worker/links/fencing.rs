@@ -54,8 +54,8 @@ pub(super) async fn is_duplicate(
     Ok(false)
 }
 
-/// Sends a `Ping` to the connected process of `peer`. Unlike a TCP acknowledgment, an answer proves that the
-/// process is alive.
+/// Sends a `Ping` to the process of `peer` to which this worker is connected. Unlike a TCP acknowledgment, an
+/// answer proves that the process is alive.
 fn send_ping(worker: &Rc<Worker>, peer: NodeId) {
     worker.step(|tick| {
         let ping = Message::Ping { nonce: tick.now.mono.0 };
@@ -63,7 +63,7 @@ fn send_ping(worker: &Rc<Worker>, peer: NodeId) {
     });
 }
 
-/// The latest incarnation of `id` known to this node; 0 if none.
+/// The latest incarnation number of node `id` that this node knows of; 0 if it knows of none.
 pub(super) fn latest_incarnation(node: &Node, id: NodeId) -> u64 {
     let topology = node.topology.load();
     (**topology)
@@ -76,9 +76,10 @@ pub(super) fn latest_incarnation(node: &Node, id: NodeId) -> u64 {
 /// this node that a peer has seen. Returns whether that number is in the data directory's history of
 /// incarnations.
 ///
-/// If it is not, the directory is a stale copy: another process has run as this node since the copy was made.
-/// This process then stops serving replica reads until anti-entropy has completed, and moves to a higher
-/// incarnation. If the copy is older than `tombstone-grace`, the process shuts down instead.
+/// If the number is not in the history, the directory is a stale copy: another process has run as this node
+/// since the copy was made. This process then stops serving replica reads until anti-entropy has completed,
+/// and switches to a higher incarnation number. If the copy is older than `tombstone-grace`, the process
+/// shuts down instead.
 pub(super) async fn check_own_incarnation(node: &Arc<Node>, incarnation: u64) -> bool {
     if !node.is_bootstrapped() || node.identity.knows(incarnation) {
         return true;
@@ -87,9 +88,11 @@ pub(super) async fn check_own_incarnation(node: &Arc<Node>, incarnation: u64) ->
         (node.identity.downtime_before(node.started_at), node.config.load().tombstone_grace_seconds());
     if downtime > Duration::from_secs(grace) {
         node.stop_with_error(&format!(
-            "the data directory is a stale copy, at least {} h old: another process has run as this node since the copy was made. Peers have \
-             purged the tombstones of that time (see tombstone-grace), so deleted keys would reappear. Move the directory away and start \
-             this node with --node-id {} to restore its data from the other replicas. To inspect the copy, start it with --new-cluster",
+            "the data directory is a stale copy, at least {} h old: another process has run as this node \
+             since the copy was made. Peers have purged tombstones that the copy lacks (see \
+             tombstone-grace), so deleted keys would reappear. Move the directory away and start this node \
+             with --node-id {} to restore its data from the other replicas. To inspect the copy, start a \
+             node on it with --new-cluster",
             downtime.as_secs() / 3_600,
             node.id
         ));

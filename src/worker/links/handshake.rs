@@ -32,8 +32,9 @@ pub(super) enum ConnectError {
     /// accepted.
     #[error("the peer was down for longer than tombstone-grace and must rejoin empty: its data is rejected")]
     ExpiredMember,
-    /// Another process with the peer's ID is connected but unresponsive. It is not yet known whether the peer
-    /// has replaced that process after a restart, or runs at the same time as a duplicate.
+    /// Another process with the peer's node ID is connected but unresponsive. It is not yet known whether
+    /// that process has exited and the peer is its restarted successor, or whether both processes are
+    /// running.
     #[error("another process with the peer's node ID may still be running")]
     PreviousProcessUnresponsive,
     /// Another process with the peer's ID is alive.
@@ -41,7 +42,7 @@ pub(super) enum ConnectError {
         "the peer is a second process with the ID of a live node, and must shut down: its data directory is a copy of that node's"
     )]
     DuplicateProcess,
-    /// A link to that node already exists, so this one is redundant.
+    /// A link to the node with this ID already exists, so the new connection is redundant.
     #[error("already connected to node {0}")]
     AlreadyConnected(NodeId),
     /// The cluster has seen an incarnation of this node that its data directory has no record of.
@@ -161,9 +162,9 @@ async fn run(
     }
 }
 
-/// Rejects a peer that has authenticated with neither a secret nor a certificate, unless it could access all
-/// data anyway. It could if the ACL allows everything to clients without credentials, or if it runs as the
-/// same Unix user as this node and so can read the data directory.
+/// Rejects a peer that has authenticated with neither a secret nor a certificate, unless the peer could
+/// access all data anyway. That is the case if the ACL gives full access to clients without credentials, or
+/// if the peer runs as the same Unix user as this node and so can read the data directory.
 async fn check_unix_user(stream: &NetStream, node: &Node) -> Result<(), ConnectError> {
     let config = node.config.load_full();
     let is_authenticated = config.has_peer_authentication() || !config.peer_secret().is_empty();

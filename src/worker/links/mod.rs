@@ -1,6 +1,7 @@
-//! A worker's peer connections (*links*). A worker dials one outbound link to every other node, where the
-//! link is served by one particular worker, its [partner](gyre_cluster::handshake::partner_worker). It also
-//! serves the inbound links that workers of other nodes have dialed.
+//! A worker's peer connections (*links*). A worker dials one outbound link to every other node. On that node,
+//! the link is served by one particular worker, which is called the dialing worker's
+//! [partner](gyre_cluster::handshake::partner_worker). Each worker also serves the inbound links that workers
+//! of other nodes have dialed to it.
 //!
 //! Requests are sent by the side that has dialed the link. Two nodes with two workers each therefore have
 //! four links between them, and no worker has to hand a request to another worker of its node. A worker

@@ -2,8 +2,8 @@
 //!
 //! If the nodes share no secret with which to authenticate each other, the peer port is bound to loopback,
 //! but any local process can still connect to it. A process that runs as the same Unix user as the node gains
-//! nothing by connecting, because it can already read the data directory. Processes of other users are
-//! rejected, unless the ACL users have been loaded and allow everything to clients without credentials.
+//! nothing by connecting, because it can already read the data directory. Processes of other Unix users are
+//! rejected, unless the node has loaded its ACL and the ACL gives full access to clients without credentials.
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, SocketAddr};
@@ -32,9 +32,9 @@ fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-/// Looks up the socket from `source` to `destination` in constant time, with a netlink request. The request
-/// and the reply have the binary layouts of the structs `nlmsghdr`, `inet_diag_req_v2` and `inet_diag_msg` in
-/// sock_diag(7).
+/// Looks up the socket whose local address is `source` and whose remote address is `destination`. This uses a
+/// netlink request, and takes constant time. The request and the reply have the binary layouts of the structs
+/// `nlmsghdr`, `inet_diag_req_v2` and `inet_diag_msg` in sock_diag(7).
 fn query(source: SocketAddr, destination: SocketAddr) -> io::Result<SocketInfo> {
     const AF_NETLINK: i32 = 16;
     const NETLINK_SOCK_DIAG: i32 = 4;

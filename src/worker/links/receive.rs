@@ -30,7 +30,8 @@ use crate::worker::{Tick, Worker};
 
 /// Minimum free buffer space for each read.
 const READ_BYTES_MIN: usize = 64 << 10;
-/// How long the connection of an expired member is kept open.
+/// How long a connection from an expired member is kept open, so that the member can report that it has
+/// rejoined empty.
 const EXPIRED_MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 
 thread_local! {
@@ -47,8 +48,8 @@ pub enum LinkDirection {
     Outbound(LinkId),
     /// The peer has dialed the link, and sends its requests and replies on it.
     Inbound(LinkId),
-    /// An expired member has dialed the link. All of its messages are ignored, except those that carry its
-    /// topology.
+    /// An expired member has dialed the link. All messages from that member are ignored, except those that
+    /// carry its copy of the topology.
     ExpiredMember,
 }
 
@@ -104,7 +105,7 @@ async fn serve(worker: Rc<Worker>, stream: DetachedStream, peer: AuthenticatedPe
     let reason = read_frames(&worker, read, rest, &peer, LinkDirection::Inbound(id)).await;
     tracing::debug!(peer = %peer.identity.node, reason, "an inbound peer connection has closed");
     // Flush before closing, so that a peer whose messages were rejected for clock skew still receives the
-    // reply to its `Ping`, which tells it this node's time.
+    // reply to its `Ping`. The peer needs this node's time, which is in that reply, to correct its clock.
     link.flush();
     link.close();
     worker.clients().link_closed(&worker, id);
@@ -120,8 +121,8 @@ async fn serve(worker: Rc<Worker>, stream: DetachedStream, peer: AuthenticatedPe
     });
 }
 
-/// Sends an expired member the topology that marks it as expired, and waits briefly for the member to send a
-/// topology which shows that it has rejoined empty.
+/// Sends this node's topology to an expired member, so that the member learns that it has expired. Then waits
+/// briefly in case the member sends back a topology which shows that it has already rejoined empty.
 async fn notify_expired_member(
     worker: &Rc<Worker>,
     stream: NetStream,
@@ -131,7 +132,8 @@ async fn notify_expired_member(
     let from = peer.identity.node;
     tracing::warn!(
         peer = %from,
-        "rejected a peer that was down for longer than tombstone-grace, and notified it that it must rejoin empty"
+        "rejected a peer that was down for longer than tombstone-grace; the peer was notified that it \
+         must rejoin empty"
     );
     let (read, write) = stream.split();
     let link = Link::to(peer, write, &worker.node().peers);
@@ -349,9 +351,9 @@ fn process_expired_member_message(
     }
 }
 
-/// Handles a `Ping` or its reply, a `Pong`, by which nodes compare their clocks. Unlike other messages, these
-/// are accepted even if their timestamp is too far ahead, because they are needed to determine which node's
-/// clock is wrong.
+/// Handles a `Ping` or its reply, a `Pong`. Nodes use these two messages to compare their clocks. Unlike
+/// other messages, they are accepted even if their timestamp is too far ahead, because they are needed to
+/// determine which node's clock is wrong.
 fn process_clock_message(
     tick: &mut Tick<'_>,
     incoming: &IncomingMessage<'_>,

@@ -5,7 +5,7 @@ use crate::encode::take_varint;
 use crate::error::StorageError;
 use crate::family::Family;
 
-/// One operation of an encoded batch: a put, or a deletion if `value` is `None`.
+/// One operation of an encoded batch. It is a put if `value` is `Some`, and a deletion otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Operation<'a> {
     pub(crate) family: Family,

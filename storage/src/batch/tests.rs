@@ -1,4 +1,4 @@
-//! Round-trip tests of the batch encoding.
+//! Tests of write batches: encoding and decoding, the removal of superseded rows, and clearing.
 
 use super::operations::Operation;
 use super::*;
@@ -16,7 +16,7 @@ fn row(expiry: Option<u64>) -> Row<'static> {
 }
 
 #[test]
-fn operations_decode_in_insertion_order() {
+fn operations_are_decoded_in_the_order_in_which_they_were_added() {
     let mut batch = Batch::default();
     batch.push(&row(None));
     batch.push(&row(Some(7)));
@@ -26,7 +26,8 @@ fn operations_decode_in_insertion_order() {
     batch.delete(Family::Hints, b"hint");
     assert_eq!((batch.len(), batch.newest()), (2, Hlc(9)));
     let encoded = batch.encoded().to_vec();
-    assert_eq!(encoded[8..12], 7u32.to_le_bytes(), "2 rows, 1 expiry entry, 1 record, 1 hint, 2 deletions");
+    // The header counts 2 rows, 1 expiry index entry, 1 metadata record, 1 hint and 2 deletions.
+    assert_eq!(encoded[8..12], 7u32.to_le_bytes());
     let decoded: Vec<Operation<'_>> = operations(&encoded).map(Result::unwrap).collect();
     let families: Vec<Family> = decoded.iter().map(|operation| operation.family).collect();
     use Family::{Expiry, Hints, Meta, Rows};
@@ -40,7 +41,7 @@ fn operations_decode_in_insertion_order() {
 }
 
 #[test]
-fn a_superseded_string_is_coalesced_unless_other_entries_depend_on_it() {
+fn a_superseded_register_row_is_removed_from_the_batch_unless_other_entries_depend_on_it() {
     let newer = Row { version: Version { hlc: Hlc(10), node: 1 }, body: Body::Tombstone, ..row(None) };
     let batch_of = |rows: &[Row<'_>]| {
         let mut batch = Batch::default();
@@ -50,6 +51,9 @@ fn a_superseded_string_is_coalesced_unless_other_entries_depend_on_it() {
     assert_eq!(batch_of(&[row(None), newer]).encoded(), batch_of(&[newer]).encoded());
     let long = vec![0; 2 * PART_BYTES];
     let counter = Body::Counter { base: Version::ZERO, sum: 1 };
+    // Each of these rows must stay in the batch. The first is not older than `newer`, the second has another
+    // key, and the third belongs to another cell. The fourth is so long that it is stored in separate
+    // entries, and the fifth has an entry in the expiry index.
     for retained in [
         Row { version: Version { hlc: Hlc(11), node: 1 }, ..row(None) },
         Row { key: KeyRef::at(3, b"bar", newer.key.position), ..row(None) },
@@ -79,7 +83,7 @@ fn a_cleared_batch_equals_a_new_one_and_releases_excess_capacity() {
 }
 
 #[test]
-fn decoding_a_truncated_batch_ends_with_an_error() {
+fn decoding_a_batch_that_is_truncated_within_an_operation_ends_with_an_error() {
     let mut batch = Batch::default();
     batch.push(&row(Some(7)));
     let encoded = batch.encoded().to_vec();
@@ -87,6 +91,6 @@ fn decoding_a_truncated_batch_ends_with_an_error() {
         let results: Vec<_> = operations(&encoded[..end]).collect();
         assert!(results.len() <= 2);
         let ends_between_operations = results.iter().all(Result::is_ok) && results.len() == 1;
-        assert!(ends_between_operations || results.last().is_some_and(Result::is_err), "cut at {end}");
+        assert!(ends_between_operations || results.last().is_some_and(Result::is_err), "truncated at {end}");
     }
 }

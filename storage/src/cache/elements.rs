@@ -9,9 +9,10 @@ use crate::record::Collection;
 use crate::row::Row;
 use crate::visibility::Visibility;
 
-/// Merges `row` into the entry. The row holds either one element or a [patch](crate::elements::Patch) of
-/// several. Returns the change in the key's [effective expiry](crate::record::EffectiveExpiry), which is the
-/// time from which the key no longer exists for reads.
+/// Merges `row` into the cache entry `entry`. The row holds either a single element or a
+/// [patch](crate::elements::Patch), which is a list of changes to several elements. Returns the change in the
+/// key's [effective expiry](crate::record::EffectiveExpiry), which is the time from which the key no longer
+/// exists for reads.
 pub(super) fn merge(entry: &mut Entry, row: &Row<'_>, visibility: &Visibility) -> ExpiryTransition {
     let effective_expiry =
         |entry: &Entry| visibility.effective_expiry(row.key.slot(), row.key.db, entry.record());
@@ -19,8 +20,8 @@ pub(super) fn merge(entry: &mut Entry, row: &Row<'_>, visibility: &Visibility) -
     let base = entry.record_base().max(visibility.flush_version(row.key.db));
     let new = || Arc::new(Collection::from(Elements::default().newer_than(base)));
     let elements = Arc::make_mut(entry.collection.get_or_insert_with(new)).elements_mut();
-    // Drop the elements that the register or a flush version supersedes. Doing so once here saves filtering
-    // them out in every read.
+    // Drop the elements that the register or a flush version supersedes. If they were kept, every read would
+    // have to filter them out.
     elements.raise_base(base);
     elements.put_row(row);
     if elements.is_empty() {

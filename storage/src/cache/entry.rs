@@ -39,6 +39,7 @@ impl Entry {
         Record::from_shared(&self.bytes, self.start as usize).base()
     }
 
+    /// The memory that the entry uses, in bytes, not counting its elements.
     pub(super) fn size(&self) -> usize {
         self.bytes.len() + ENTRY_OVERHEAD_BYTES
     }
@@ -75,9 +76,10 @@ pub(super) fn merge_into(
     }
     let effective_expiry = |record| visibility.effective_expiry(row.key.slot(), row.key.db, record);
     let before = effective_expiry(record.clone());
-    // An increment of a live key leaves the effective expiry unchanged, but only if its base is the current
-    // register row. A counter row whose base has not arrived yet is not visible, and it still replaces the
-    // actor's visible counter row, so it can make the key disappear.
+    // An increment of an existing key leaves the effective expiry unchanged, but only if the base of the
+    // counter row is the key's current register row. If the base is a register row that this node has not
+    // received yet, the counter row is invisible to reads. It nevertheless replaces the actor's previous
+    // counter row, which was visible, so it can make the key disappear.
     let is_increment_of_live_key = before != EffectiveExpiry::ABSENT
         && matches!(row.body, Body::Counter { base, .. } if base == record.base());
     let after = if is_increment_of_live_key && !record.has_sibling_cells() {
@@ -90,6 +92,7 @@ pub(super) fn merge_into(
     Some(ExpiryTransition { before: Some(before), after })
 }
 
+/// Appends the database number and the key, with which the `bytes` of an [`Entry`] begin.
 pub(super) fn put_entry_key(out: &mut Vec<u8>, key: KeyRef<'_>) {
     out.push(key.db);
     out.extend_from_slice(key.key);

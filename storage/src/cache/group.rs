@@ -1,6 +1,7 @@
 //! The mapping of key hashes to the row cache's *stripes*, each of which has its own lock and hash table, and
-//! to the *groups* within a stripe. A group counts the rows of its keys whose commit is in progress. See the
-//! [parent module](super) for how these counts keep the cache from becoming stale.
+//! to the *groups* within a stripe. Each group keeps counters that show how many rows of its keys are
+//! currently being committed. See the [parent module](super) for how these counters keep the cache from
+//! becoming stale.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -15,8 +16,8 @@ pub(super) struct Group {
     pub(super) started: AtomicU64,
     /// The number of rows whose commit has finished. Changes only under the stripe's lock.
     pub(super) finished: AtomicU64,
-    /// High-water mark: the highest version of any finished row, as timestamp and node ID. Accessed only
-    /// under the stripe's lock.
+    /// High-water mark: the highest version of any row whose commit has finished, stored as a timestamp and a
+    /// node ID. Accessed only under the stripe's lock.
     mark: [AtomicU64; 2],
 }
 
@@ -47,8 +48,8 @@ pub(super) struct GroupLocation {
 
 impl GroupLocation {
     pub(super) fn of(hash: u64) -> GroupLocation {
-        // Use the middle bits of the hash, because the stripe's hash table uses the others: `hashbrown`
-        // selects a bucket by the low bits, and stores the top seven bits as a tag.
+        // Use the middle bits of the hash, because the stripe's hash table uses the bits at both ends:
+        // `hashbrown` selects a bucket by the low bits, and stores the top seven bits as a tag.
         let bits = (hash >> 40) as usize;
         let stripe = bits % STRIPES;
         GroupLocation { stripe, group: stripe * GROUPS_PER_STRIPE + (bits / STRIPES) % GROUPS_PER_STRIPE }

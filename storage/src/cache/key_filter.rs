@@ -1,13 +1,15 @@
-//! A Bloom filter of the keys that the engine may have, so that most reads of absent keys skip the engine.
+//! A Bloom filter of the keys that the storage engine may have. With it, most reads of absent keys need not
+//! access the engine.
 //!
 //! This is a blocked Bloom filter (Putze, Sanders, Singler, "Cache-, Hash- and Space-Efficient Bloom
 //! Filters", 2007) whose blocks are single machine words: a lookup is one load, and an insertion is one
 //! atomic instruction. The price is accuracy: the false positive rate is about 3% at 13 bits per key, and
-//! about 13% at 6 bits. A false positive only costs a read from the engine, which would also be needed
-//! without a filter. Keys are never removed.
+//! about 13% at 6 bits per key. A false positive only costs a read from the engine, which would also be
+//! needed without a filter. Keys are never removed.
 //!
-//! The filter is usable once it contains every key of the engine: immediately if the engine was empty,
-//! otherwise after [`crate::Store::recount_step`] has scanned all keys.
+//! The filter can be used only once it is *complete*, which means that it contains every key of the engine.
+//! If the engine is empty at startup, the filter is complete at once. Otherwise it is complete after
+//! [`crate::Store::recount_step`] has scanned all keys.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -15,12 +17,13 @@ use zerocopy::FromZeros;
 
 /// Number of bits that a key sets in its word.
 const BITS_SET_PER_KEY: u32 = 4;
-/// With fewer bits per key, the filter is too inaccurate to justify the scan of all keys.
+/// The minimum size of the filter, in bits per key. A smaller filter is too inaccurate to justify the scan of
+/// all keys that is needed to build it.
 const BITS_PER_KEY_MIN: usize = 4;
 
-/// A set of key hashes with false positives.
+/// A set of key hashes. A lookup may return a false positive, but never a false negative.
 pub(super) struct KeyFilter {
-    /// The length is a power of two, or zero.
+    /// The bits of the filter. The number of words is a power of two, or zero if the filter is disabled.
     words: Box<[AtomicU64]>,
     is_complete: AtomicBool,
 }
@@ -67,6 +70,8 @@ impl KeyFilter {
         word.is_none_or(|word| word.fetch_or(mask, Ordering::SeqCst) & mask == mask)
     }
 
+    /// Returns the word for `hash` (`None` if the filter is disabled), and the mask of the hash's bits in
+    /// that word.
     fn locate(&self, hash: u64) -> (Option<&AtomicU64>, u64) {
         // Mix the hash again, so that all its bits contribute to both the index and the mask. The cache
         // already uses some of the original bits to select a stripe.
@@ -113,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn incomplete_or_empty_filter_excludes_nothing() {
+    fn an_incomplete_or_disabled_filter_reports_that_any_key_may_exist() {
         let filter = KeyFilter::new(1 << 10);
         assert!(filter.may_contain(hash(1)));
         filter.set_complete(true);

@@ -1,12 +1,13 @@
-//! Loads a large collection into the row cache. This takes seconds, and the key may be written in the
+//! Loads a large collection into the row cache. A load takes seconds, and the key may be written in the
 //! meantime.
 //!
-//! After an ordinary miss, [`RowCache::fill`] does not cache the record if any key of the same *group* (see
-//! the [parent module](super)) was written during the read. So a large collection that is written
-//! continuously would never be cached. The loader therefore registers the key before reading. The key's rows
-//! whose commits finish from then on are buffered, and merged into the record that was read. As after an
-//! ordinary miss, the entry is created only at a moment when no row of the group is *in flight* (being
-//! committed). It is created either by the loader, or by the thread that finishes the last in-flight row.
+//! After an ordinary cache miss, [`RowCache::fill`] does not cache the record if any key of the same *group*
+//! (see the [parent module](super)) was written during the read. So a large collection that is written
+//! continuously would never be cached. The thread that loads the collection therefore registers the key
+//! before it reads. From then on, each row of the key is buffered when its commit finishes. The buffered rows
+//! are later merged into the record that was read. As after an ordinary miss, the entry is created only at a
+//! moment when no row of the group is *in flight* (being committed). It is created either by the loading
+//! thread, or by the thread that finishes committing the last in-flight row.
 
 use std::sync::atomic::Ordering;
 
@@ -17,7 +18,7 @@ use super::{Record, RowCache, Stripe, put_entry_key};
 use crate::key::KeyRef;
 use crate::row::Row;
 
-/// The key that is being loaded. Only one load runs at a time.
+/// The load that is in progress, if any. Only one load runs at a time.
 #[derive(Debug, Default)]
 pub(super) struct CurrentLoad(Mutex<Option<PendingLoad>>);
 
@@ -43,9 +44,9 @@ impl CurrentLoad {
     }
 }
 
-#[expect(clippy::indexing_slicing, reason = "see `RowCache`")]
+#[expect(clippy::indexing_slicing, reason = "the indexes of a GroupLocation are always in range")]
 impl RowCache {
-    /// Begins loading `key`. The caller then reads the key from the engine, and passes the record to
+    /// Begins loading `key`. The caller then reads the key from the storage engine, and passes the record to
     /// [`RowCache::end_loading`]. No other load may be in progress.
     pub(crate) fn begin_loading(&self, key: KeyRef<'_>) {
         let hash = key.hash64();
@@ -57,8 +58,9 @@ impl RowCache {
         self.is_loading.store(true, Ordering::SeqCst);
     }
 
-    /// Completes the load with the engine's `record`, which is cached now or shortly afterwards if it fits.
-    /// Returns the record that the reader must use.
+    /// Completes the load. `record` is what the caller has read from the storage engine. If it fits in the
+    /// cache, it is cached as soon as no row of the group is in flight. Returns `record` merged with the
+    /// buffered rows, which the caller must use instead of `record`.
     pub(crate) fn end_loading(&self, key: KeyRef<'_>, record: Record) -> Record {
         let hash = key.hash64();
         let mut stripe = self.stripes[GroupLocation::of(hash).stripe].lock();

@@ -1,4 +1,6 @@
-//! Model-based tests that interleave writes, repairs, reads and evictions.
+//! Tests of the row cache, including a model-based test that interleaves writes, repairs, reads and
+//! evictions. The [parent module](super) explains *stripes*, *groups*, and when a row is *in flight* or
+//! *finished*.
 //!
 //! A cache lookup must either return the newest record or report a miss.
 
@@ -11,9 +13,10 @@ use crate::row::Body;
 use crate::siblings::{Dot, Sibling, SiblingSet};
 use crate::version::{Hlc, UnixMillis};
 
-/// The model of the engine: all written rows, merged per key.
+/// A model of the storage engine. Each map is keyed by an index into [`KEYS`].
 #[derive(Default)]
 struct Model {
+    /// All rows that have been written to the engine, merged into one record per key.
     written: HashMap<usize, Record>,
     /// The written rows for which `RowCache::finish` has been called.
     finished: HashMap<usize, Record>,
@@ -34,8 +37,8 @@ enum Operation {
     Read {
         key: usize,
         ticket: MissTicket,
-        /// The rows that the read must return: those that had finished when it began, and those that had been
-        /// returned to a client by then.
+        /// The rows that the read must return: first, the rows whose commit had finished when the read began,
+        /// and second, the rows that had been returned to a client by then.
         lower_bounds: [Record; 2],
         record: Option<Record>,
         deletions: u64,
@@ -45,7 +48,8 @@ enum Operation {
         record: Record,
         engine_done: bool,
     },
-    /// Replaces the engine's row with a tombstone of the same version. Readers must not observe this.
+    /// An expiry sweep, which replaces an expired row with a tombstone of the same version. Readers must not
+    /// be able to tell the difference, so the model leaves its rows unchanged.
     Sweep {
         key: usize,
     },
@@ -93,6 +97,7 @@ fn covers(record: &Record, other: &Record) -> bool {
     other.rows(KeyRef::new(0, b"")).all(|row| record.covers(&row))
 }
 
+/// The state of a test: the cache, the model of the engine, and the operations in progress.
 struct World {
     cache: RowCache,
     model: Model,
@@ -140,7 +145,7 @@ impl World {
         self.model.deletions.get(&key).copied().unwrap_or_default()
     }
 
-    /// Begins deleting all rows of the key, unless a row is in flight.
+    /// Begins deleting all rows of the key, unless a row of its group is in flight.
     fn start_delete(&mut self, key: usize) {
         if self.cache.begin_exclusive(hash(key)) {
             let record = self.model.written.get(&key).cloned().unwrap_or_default();
@@ -157,7 +162,8 @@ impl World {
         }
     }
 
-    /// Called for a deletion: stops requiring readers of `deleted_key` to see the rows that `record` covers.
+    /// Accounts for the deletion of `record`: readers of `deleted_key` no longer have to see the rows that
+    /// `record` covers.
     fn relax_lower_bounds(&mut self, deleted_key: usize, record: &Record) {
         for records in [&mut self.model.finished, &mut self.returned] {
             let relaxed = uncovered_rows(records.entry(deleted_key).or_default(), record);
@@ -174,8 +180,8 @@ impl World {
         }
     }
 
-    /// Checks a `record` returned to a client. It must contain only written rows, and every row that had
-    /// finished or had been returned to a client when the read began.
+    /// Checks a `record` returned to a client. It must contain only rows that have been written. It must also
+    /// cover every row that had finished, or had been returned to a client, before the read began.
     fn check_read(&mut self, key: usize, record: &Record, lower_bounds: &[Record; 2]) {
         let written = self.model.written.entry(key).or_default().clone();
         let written = written.merge(self.model.being_deleted.entry(key).or_default());
@@ -211,7 +217,7 @@ impl World {
                     &mut self.scratch,
                 );
                 let record = Record::from_row(&row);
-                // A row that was deleted before it finished need not be visible.
+                // A row that was deleted before its commit finished need not be visible.
                 if covers(self.model.written.entry(key).or_default(), &record) {
                     let merged = self.model.finished.entry(key).or_default().merge(&record);
                     self.model.finished.insert(key, merged);
@@ -230,7 +236,8 @@ impl World {
             Operation::Read { key, ticket, lower_bounds, record: Some(record), deletions } => {
                 let returned =
                     self.cache.fill_hashed(KeyRef::new(0, KEYS[key]), hash(key), ticket, record.clone());
-                // A record read before the deletion may be returned once more, but must not be cached.
+                // If the key was deleted during the read, this reader may still return the deleted record, so
+                // that result is not checked. The record must not be cached, which later reads check.
                 if deletions == self.deletions(key) || returned != record {
                     self.check_read(key, &returned, &lower_bounds);
                 }
@@ -264,13 +271,14 @@ fn any_row() -> impl Strategy<Value = (usize, Row<'static>)> {
         |(key, actor, hlc, base)| {
             let cell = match actor {
                 None => Cell::Register,
-                // The value 3 selects a sibling cell, which belongs to actor 1 or 2. The next statement
-                // encodes that choice in the lowest bit of `hlc`.
+                // If `actor` is 3, the row goes to a sibling cell instead, whose actor is 1 or 2. The
+                // statement after this `match` encodes that actor in the lowest bit of `hlc`.
                 Some(3) => Cell::Siblings { actor: 1 + base % 2 },
                 Some(actor) => Cell::Counter { actor },
             };
             let hlc = if actor == Some(3) { hlc * 2 + base % 2 } else { hlc * 2 };
-            // A version identifies one row, so the low bits of the timestamp encode the key and the cell.
+            // Different rows must have different versions, so the low bits of the timestamp encode the key
+            // and the cell.
             let unique = hlc * 16 + key as u64 * 4 + actor.unwrap_or(0);
             // The base version of an actor's counter only increases.
             (key, row(key, cell, unique, base.min(hlc) * 16 + key as u64 * 4))
@@ -286,8 +294,8 @@ enum Action {
     Evict(u64),
     Delete(usize),
     Sweep(usize),
-    /// In this test the Bloom filter always contains all keys, so it can be declared complete or incomplete
-    /// at any time.
+    /// Tells the cache whether its Bloom filter is *complete* (contains all keys). In this test the filter
+    /// always contains all keys, so either value is safe at any time.
     SetFilterComplete(bool),
 }
 
@@ -356,7 +364,7 @@ fn only_a_write_above_the_high_water_mark_creates_an_entry() {
 }
 
 #[test]
-fn the_first_row_of_a_key_is_cached_unless_another_write_overlaps_it() {
+fn the_first_row_of_a_key_is_cached_unless_another_row_is_committed_concurrently() {
     let counter = |key: usize, hlc| row(key, Cell::Counter { actor: 1 }, hlc, 0);
     let is_cached = |world: &World, key: usize| {
         matches!(world.cache.get_hashed(KeyRef::new(0, KEYS[key]), hash(key)), Lookup::Hit(_))
@@ -367,7 +375,7 @@ fn the_first_row_of_a_key_is_cached_unless_another_write_overlaps_it() {
     world.step(0);
     world.step(0);
     assert!(is_cached(&world, 0));
-    // Another row of the group is in flight when this one begins, or begins before this one finishes.
+    // The commits of keys 1 and 2 overlap: key 2 begins while key 1 is in flight. So neither key is cached.
     world.start_write(vec![(1, counter(1, 9))]);
     world.start_write(vec![(2, counter(2, 9))]);
     while !world.operations.is_empty() {
@@ -424,7 +432,7 @@ fn an_entry_that_exceeds_the_size_limit_is_evicted() {
 }
 
 #[test]
-fn reader_keeps_its_record_while_the_entry_changes() {
+fn a_record_that_was_read_is_unaffected_by_later_writes_to_its_cache_entry() {
     let cache = RowCache::new(1 << 20, Version::ZERO);
     let mut scratch = Vec::new();
     let key = KeyRef::new(0, b"k");
@@ -460,5 +468,5 @@ fn prefetching_never_blocks_and_changes_nothing() {
     cache.prefetch(std::iter::empty());
     drop(guard);
     assert_eq!(cache.counts(), before);
-    assert!(matches!(cache.get(key), Lookup::Hit(_)), "the stripe lock was released");
+    assert!(matches!(cache.get(key), Lookup::Hit(_)), "prefetching must release the stripe's lock");
 }

@@ -1,20 +1,22 @@
 //! Bucket digests: two replicas compare them to reconcile a large collection without transferring all of it.
 //!
-//! Element IDs hash into *buckets*. Each replica sums the hashes of its elements per bucket, and only the
-//! elements of the buckets whose sums differ are sent. The bucket count is chosen so that all digests
-//! together are about as long as the rows of one bucket. Repairing one differing element in a collection of
-//! *n* elements then transfers about 60 √*n* bytes.
+//! Element IDs hash into *buckets*. A bucket's digest is the sum of the hashes of its elements. The replicas
+//! exchange only the elements of the buckets whose digests differ. The number of buckets is chosen so that
+//! all digests together take about as many bytes as the rows of one bucket. Repairing one differing element
+//! in a collection of *n* elements then transfers about 60 √*n* bytes.
 
 use super::{ElementId, hash_element, hash_id};
 use crate::version::Version;
 
-/// Maximum number of buckets. More digests would cost more bytes than they save.
+/// Maximum number of buckets. With more buckets, sending the additional digests would take more bytes than
+/// the smaller buckets would save.
 pub const DIGEST_BUCKETS_MAX: usize = 1 << 14;
 /// Approximate size of a row, as a multiple of the size of a digest.
 const DIGESTS_PER_ROW: usize = 8;
 
-/// One digest per bucket. The count is a power of two, so that two replicas with different counts can still
-/// compare their digests: the longer list is reduced to the length of the shorter one.
+/// One digest per bucket. The number of buckets is a power of two, so that two replicas can compare their
+/// digests even if they use different numbers of buckets. The longer list is then reduced to the length of
+/// the shorter one by adding up digests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BucketDigests(pub Vec<u64>);
 
@@ -49,9 +51,9 @@ impl BucketDiff {
 pub(crate) struct BucketDigestsBuilder {
     digests: Vec<u64>,
     rows: usize,
-    /// The newest tombstone, which is the only one that the digests include. It lets replicas detect a
-    /// difference even if no element is live. Like the key's digest, the bucket digests ignore older
-    /// tombstones.
+    /// The newest tombstone of an element. The digests include this tombstone so that replicas can detect a
+    /// difference even if all elements have been deleted. They ignore all older tombstones, as the digest of
+    /// the whole key does.
     newest_tombstone: Option<(Version, ElementId)>,
 }
 
@@ -60,7 +62,7 @@ impl BucketDigestsBuilder {
         BucketDigestsBuilder { digests: vec![0; DIGEST_BUCKETS_MAX], rows: 0, newest_tombstone: None }
     }
 
-    /// Adds the newest row of `id`.
+    /// Adds the newest row of the element `id`. `is_live` is false if that row is a tombstone.
     pub(crate) fn add_row(&mut self, id: ElementId, version: Version, is_live: bool) {
         self.rows += 1;
         if is_live {
@@ -92,6 +94,6 @@ fn folded(digests: &[u64], buckets: usize) -> impl Iterator<Item = u64> {
 }
 
 fn bucket_of(id: ElementId, buckets: usize) -> usize {
-    // The remainder is less than `buckets`, so it fits.
+    // The remainder is less than `buckets`, so it fits in a `usize`.
     usize::try_from(hash_id(id) % buckets.max(1) as u64).unwrap_or_default()
 }

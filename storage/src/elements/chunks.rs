@@ -1,12 +1,15 @@
-//! Long strings that are modified in place.
+//! Long strings that are modified in place, by commands such as `APPEND` and `SETRANGE`.
 //!
-//! The bytes are stored in *chunks*, one element each, so that an update writes only the chunks that it
-//! touches. The first update of a long string copies all of it into chunks and writes a
-//! [marker](ElementId::REWRITTEN), after which the register's value is ignored. The chunks that this update
-//! copies without changing them get a version just above the register's, which is lower than the version of
-//! any real change. So if each side of a network partition makes a first update, the copies from one side do
-//! not overwrite the changes from the other. (If a `SET` has replaced the string in the meantime, the chunks
-//! that are newer than the `SET` are applied on top of the new string.)
+//! The bytes are divided into *chunks*. Each chunk is stored as one element of the key, so that an update
+//! writes only the chunks that it touches. The first update of a long string copies all of it into chunks and
+//! writes a [marker](ElementId::REWRITTEN), after which the register's value is ignored. The chunks that this
+//! update copies without changing them get a version just above the register's, which is lower than the
+//! version of any real change. This matters if both sides of a network partition perform the first update of
+//! the same string: the unchanged copies from one side then cannot overwrite the chunks that the other side
+//! has changed.
+//!
+//! If a `SET` replaces the string concurrently with an update, the chunks that are newer than the `SET` are
+//! applied on top of the new string.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -15,16 +18,19 @@ use super::{ElementId, ElementKind, Elements};
 use crate::hyperloglog::HyperLogLog;
 use crate::version::Version;
 
-/// The chunk size. Changing one byte rewrites a whole chunk, and appending one byte rewrites half a chunk on
-/// average. With much smaller chunks, the storage engine's overhead per entry would dominate the cost.
+/// The chunk size. Changing one byte rewrites a whole chunk, and appending one byte rewrites the last chunk,
+/// which is half full on average. With much smaller chunks, the storage engine's overhead per entry would
+/// dominate the cost.
 pub const CHUNK_BYTES: usize = 4 << 10;
-/// Maximum number of chunks in a string: 4 GiB, more than any message can carry.
+/// Maximum number of chunks in a string. This many chunks hold 4 GiB, which is more than any message can
+/// carry.
 const CHUNKS_MAX: u128 = 1 << 20;
 
 impl ElementId {
-    /// The ID of a marker element, which says that the register's value must be ignored. Either the whole
-    /// value was copied into chunks, or it expired, along with the counter cells based on it, and the key was
-    /// then created again.
+    /// The ID of a marker element, which says that the register's value must be ignored. The marker is
+    /// written in two cases. In the first, the whole value has been copied into chunks. In the second, the
+    /// value has expired (along with any counter cells based on it), and a command has then created the key
+    /// again by adding elements.
     pub const REWRITTEN: ElementId = ElementId { kind: ElementKind::Chunk, raw: u128::MAX };
 
     /// Whether the element belongs to a string (a chunk or a HyperLogLog sketch) instead of a collection.
@@ -59,14 +65,16 @@ impl Elements {
         self.len(ElementKind::Chunk) > usize::from(self.is_rewritten())
     }
 
-    /// Whether the elements form a string, or part of one.
+    /// Whether the key has elements that belong to a string: chunks or HyperLogLog sketches. This includes
+    /// elements that a [projection](Elements::projection) omits.
     pub fn has_string(&self) -> bool {
         self.has_chunks()
             || [ElementKind::Chunk, ElementKind::Sketch].into_iter().any(|kind| self.has_omitted(kind))
             || self.len(ElementKind::Sketch) > 0
     }
 
-    /// The string that the elements form together with the register's `value`, if any.
+    /// Assembles the key's string from the register's `value` and the chunks or HyperLogLog sketches. Returns
+    /// `None` if neither the register nor the elements hold a string.
     pub(crate) fn string(&self, value: Option<&[u8]>) -> Option<Vec<u8>> {
         let value = value.filter(|_| !self.is_rewritten());
         if self.has_chunks() {
@@ -138,8 +146,8 @@ fn start_of(id: ElementId) -> usize {
     usize::try_from(id.raw).unwrap_or(usize::MAX).saturating_mul(CHUNK_BYTES)
 }
 
-/// Copies the overlapping part of `source`, which begins at string offset `source_start`, into `target`,
-/// which begins at `target_start`.
+/// `source` and `target` are two ranges of the same string, which begin at the offsets `source_start` and
+/// `target_start`. Copies the bytes in which they overlap from `source` to `target`.
 fn copy_overlap(target: &mut [u8], target_start: usize, source_start: usize, source: &[u8]) {
     let to = target.get_mut(source_start.saturating_sub(target_start)..).unwrap_or_default();
     let source = source.get(target_start.saturating_sub(source_start)..).unwrap_or_default();

@@ -1,11 +1,11 @@
-//! The bytes of an element.
+//! The in-memory storage for the *content* of a collection element, which is its encoded name and value.
 
 use std::ops::Deref;
 use std::sync::Arc;
 
-/// Maximum length of inline content: enough for a hash field with a short value, or a member with its score.
-/// With one byte each for the length and the enum tag, a [`Content`] then takes 40 bytes, which needs no
-/// padding.
+/// Maximum length of inline content: enough for a hash field with a short value, or a sorted set member with
+/// its score. Together with one byte for the length and one for the enum tag, this makes a [`Content`]
+/// exactly 40 bytes long, so it needs no padding.
 const SHORT_MAX: usize = 38;
 
 /// Bytes that are cheap to clone. Short content is stored inline, so cloning it needs no access to a separate

@@ -8,12 +8,13 @@ use super::sequence::{Item, Key};
 use crate::varint;
 use crate::version::Version;
 
-/// A live element.
+/// An element that has not been deleted.
 #[derive(Clone, Debug)]
 pub struct Element {
     pub id: ElementId,
     pub version: Version,
-    /// Encoded as in rows: the length of the name (varint), the name, the value.
+    /// The name and the value, in the encoding that rows use: the length of the name as a varint, followed by
+    /// the name and the value.
     pub(super) content: Content,
 }
 
@@ -33,13 +34,13 @@ impl Element {
         Some(Element { id, version, content: Content::from(content) })
     }
 
-    /// The field or member name; empty in lists.
+    /// The name of a hash field, or of a set or sorted set member. It is empty for a list element.
     pub fn name(&self) -> &[u8] {
         split_content(&self.content).map_or(&[], |(name, _)| name)
     }
 
     /// The value of a hash field or list element, or the [encoded](score_key) score of a sorted set member.
-    /// Empty in sets.
+    /// It is empty for a set member.
     pub fn value(&self) -> &[u8] {
         split_content(&self.content).map_or(&[], |(_, value)| value)
     }
@@ -79,9 +80,10 @@ pub(super) fn split_content(content: &[u8]) -> Option<(&[u8], &[u8])> {
     rest.split_at_checked(usize::try_from(name_bytes).ok()?)
 }
 
-/// Encodes `score` as an integer that sorts in the same order. Scores are stored in this form.
+/// Encodes `score` as an integer, such that the integers sort in the same order as the scores. Scores are
+/// stored in this form.
 pub fn score_key(score: f64) -> u64 {
-    // Redis does not distinguish -0 from 0.
+    // Adding 0.0 turns -0.0 into 0.0, because Redis does not distinguish the two.
     let bits = (score + 0.0).to_bits();
     if bits >> 63 == 0 { bits | 1 << 63 } else { !bits }
 }
@@ -112,7 +114,7 @@ impl Key for ScoredMember {
 
 impl Ord for ScoredMember {
     fn cmp(&self, other: &ScoredMember) -> Ordering {
-        // The score encoding preserves order.
+        // `interpolation_key` returns the encoded score, and encoded scores sort in the same order as scores.
         self.interpolation_key()
             .cmp(&other.interpolation_key())
             .then_with(|| self.0.name().cmp(other.0.name()))

@@ -1,8 +1,8 @@
 //! Element IDs, which identify an element within its key, and the kinds of collections.
 
 /// The kind of collection that an element belongs to. A key has elements of several Redis types only if the
-/// two sides of a network partition created it with different types. The kind that is declared first here
-/// then determines the key's type.
+/// two sides of a network partition created it with different types. Of those types, the one that is declared
+/// first in this enum then becomes the key's type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum ElementKind {
@@ -17,8 +17,8 @@ pub enum ElementKind {
     Chunk = 5,
     /// One actor's contribution to a [HyperLogLog](crate::hyperloglog), which clients see as a string.
     Sketch = 6,
-    /// Stream metadata: the last ID, consumer groups, consumers and pending entries. Even a stream without
-    /// entries has an element of this kind, which holds its last ID.
+    /// Stream metadata: the ID of the last added entry, consumer groups, consumers and pending entries. Even
+    /// a stream without entries has an element of this kind, which holds the stream's last entry ID.
     Stream = 7,
     /// An entry of a stream.
     StreamEntry = 8,
@@ -49,15 +49,15 @@ impl ElementKind {
         1 << (self as u8).min(ElementKind::Stream as u8)
     }
 
-    /// Decodes a kind from its code in rows and messages.
+    /// Decodes a kind from the number that represents it in rows and messages.
     pub fn from_code(code: u8) -> Option<ElementKind> {
         ElementKind::ALL.get(usize::from(code)).copied()
     }
 }
 
 /// Identifies an element within its key. In a hash, set or sorted set, `raw` is the hash of the element's
-/// name. In a list, it is the element's position followed by the actor that pushed it. In a stream, it is the
-/// entry ID.
+/// name. In a list, `raw` is the element's position followed by the ID of the actor that pushed the element.
+/// For a stream entry, `raw` is the entry ID.
 // Packed, because the 16-byte alignment of `u128` would add 16 bytes of padding to each element.
 #[repr(Rust, packed(8))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -73,8 +73,8 @@ impl ElementId {
     /// The smallest ID.
     pub const FIRST: ElementId = ElementId::EXPIRY;
 
-    /// The ID of the element called `name`. The hash is cryptographic, so a client cannot construct colliding
-    /// names.
+    /// The ID of the element called `name`. The hash is cryptographic, so a client cannot construct two names
+    /// that have the same ID.
     pub fn named(kind: ElementKind, name: &[u8]) -> ElementId {
         let hash = blake3::hash(name);
         let (head, _) = hash.as_bytes().split_first_chunk::<16>().unwrap_or((&[0; 16], &[]));

@@ -1,5 +1,5 @@
-//! Element patches: all element writes of one command in a single row, which is sent, accepted and stored
-//! atomically.
+//! Element patches. A *patch* holds all element writes of one command in a single row, so that replicas
+//! receive, accept and store those writes atomically.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -19,10 +19,10 @@ const VERSION_DIRECTIVE: ElementId = ElementId { kind: ElementKind::Metadata, ra
 /// ```text
 /// kind u8 | ID u128 BE | varint: (length of content + 1), or 0 for a deletion | content
 /// ```
-/// An element's content is the length of the name (varint), the name, and the value. The content of an expiry
-/// is the Unix time in milliseconds. The content of a trim watermark is its position (u64 BE; for streams,
-/// see [`StreamTrim::content`]). The content of a [`VERSION_DIRECTIVE`] is the version of all following
-/// entries (hlc u64 BE, node u64 BE).
+/// An element's content is the length of the name (varint), the name, and the value. The content of the entry
+/// that sets the collection's expiry is a Unix time in milliseconds. The content of a trim watermark is its
+/// position (u64 BE; for streams, see [`StreamTrim::content`]). The content of a [`VERSION_DIRECTIVE`] is the
+/// version of all following entries (hlc u64 BE, node u64 BE).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Patch(Vec<u8>);
 
@@ -36,7 +36,7 @@ pub struct PatchedElement<'a> {
 }
 
 impl Patch {
-    /// A patch with all rows of `elements`. The row that carries the patch must have the version
+    /// Creates a patch with all rows of `elements`. The row that carries the patch must have the version
     /// `elements.newest()`.
     pub(crate) fn from_elements(elements: &Elements) -> Patch {
         let (mut patch, mut current_version) =
@@ -82,8 +82,9 @@ impl Patch {
         self.0.extend(at.into_iter().flat_map(|at| at.0.to_be_bytes()));
     }
 
-    /// Advances the list's trim watermark `watermark_id` to the position `up_to`. This deletes the elements
-    /// that the watermark's actor pushed between the middle of the list and that position. See
+    /// Advances the list's trim watermark `watermark_id` to the position `up_to`. Each such watermark belongs
+    /// to one actor and one side of the list. It deletes the elements that this actor has pushed at positions
+    /// from [`LIST_MIDDLE`](super::LIST_MIDDLE) outward to `up_to`. See
     /// [`Elements::list_watermark_after_pop`](super::Elements::list_watermark_after_pop).
     pub fn trim_list(&mut self, watermark_id: ElementId, up_to: u64) {
         self.put_id(watermark_id);
@@ -91,7 +92,7 @@ impl Patch {
         self.0.extend_from_slice(&up_to.to_be_bytes());
     }
 
-    /// Raises a stream's trim watermark, deleting the elements that `trim` covers.
+    /// Advances a stream's trim watermark, deleting the elements that `trim` covers.
     pub fn trim_stream(&mut self, trim: &StreamTrim) {
         self.put_id(trim.watermark_id);
         let content = trim.content();
@@ -123,7 +124,8 @@ impl Patch {
         self.0
     }
 
-    /// Decodes a patch carried by a row of `version`; `None` if `bytes` is malformed.
+    /// Decodes a patch. `version` is the version of the row that carries it. Returns `None` if `bytes` is
+    /// malformed.
     pub fn read(bytes: &[u8], mut version: Version) -> Option<Vec<PatchedElement<'_>>> {
         let (mut elements, mut rest) = (Vec::new(), bytes);
         while !rest.is_empty() {
@@ -144,9 +146,9 @@ impl Patch {
     }
 }
 
-/// Parses the content of the element `id` from the front of `bytes`. It is preceded by a varint, which is the
-/// content's length plus 1, or 0 for a tombstone. Returns the content and the remaining bytes, or `None` if
-/// the content is malformed.
+/// Parses the content of the element `id` from the front of `bytes`. The content is preceded by a varint,
+/// which is the content's length plus 1, or 0 for a tombstone. Returns the content and the remaining bytes,
+/// or `None` if the content is malformed.
 pub(crate) fn take_content(id: ElementId, bytes: &[u8]) -> Option<(Option<&[u8]>, &[u8])> {
     let (length, after) = varint::take(bytes)?;
     let length = usize::try_from(length).ok()?;

@@ -1,24 +1,26 @@
 //! A persistent (copy-on-write) order-statistic B-tree: a sorted sequence that is cheap to clone and supports
-//! access by rank.
+//! access by *rank*, which is an item's zero-based index in the sort order.
 //!
-//! Clones share all nodes. An update copies only the shared nodes on its path. Every operation takes
-//! logarithmic time.
+//! In this file, a *node* is a node of the tree. Clones share all nodes. An update copies only the shared
+//! nodes on the path from the root to the affected leaf. Every operation takes logarithmic time.
 
 use std::fmt::Debug;
 use std::sync::Arc;
 
-/// Maximum number of items in a leaf or children in a branch. A node holds one more just before it is split,
-/// so its `Vec` needs a capacity of 64, which is a power of two.
+/// Maximum number of entries in a node, that is, of items in a leaf or of children in a branch. A node holds
+/// one additional entry just before it is split, so its `Vec` needs a capacity of 64, which is a power of
+/// two.
 const NODE_MAX: usize = 63;
-/// The number of low bits that a search drops from an interpolation key, so that multiplying the key by a
-/// node's length cannot overflow.
+/// The number of low bits that a search drops from the result of [`Key::interpolation_key`], so that
+/// multiplying that result by a node's length cannot overflow.
 const DROPPED_BITS: u32 = 8;
 /// Adjacent nodes are merged if they have at most this many entries together.
 const MERGED_MAX: usize = NODE_MAX / 2;
 
 /// An item of a [`Sequence`].
 pub(crate) trait Item: Clone {
-    /// The unique sort key. Branches store only keys.
+    /// The sort key, which is unique within a sequence. Branches store only keys, and leaves store whole
+    /// items.
     type Key: Key;
 
     fn key(&self) -> &Self::Key;
@@ -55,11 +57,11 @@ struct Child<T: Item> {
 
 /// The state of a search for a key, on its way from the root to a leaf. Within each node, an interpolation
 /// search (Peterson, 1957) picks the first probe, and an exponential search continues from there. Memory
-/// accesses dominate the cost of a search, and this method reads only a small part of each node.
+/// accesses dominate the cost of a search, and this technique reads only a small part of each node.
 struct Search<'k, T: Item> {
     key: &'k T::Key,
     interpolation_key: u64,
-    /// Bounds on the `interpolation_key` of the current node's keys.
+    /// `from` and `to` are a lower and an upper bound on the interpolation keys in the current node.
     from: u64,
     to: u64,
 }
@@ -69,8 +71,8 @@ impl<'k, T: Item> Search<'k, T> {
         Search { key, interpolation_key: key.interpolation_key(), from: 0, to: u64::MAX }
     }
 
-    /// The partition point: the first index below `len` for which `is_before` is false. `is_before` must be
-    /// true for all indexes before that one, and false for all later ones.
+    /// The partition point: the first index below `len` for which `is_before` is false, or `len` if there is
+    /// none. `is_before` must be true for all indexes before that one, and false for all later ones.
     fn partition_point(&self, len: usize, is_before: impl Fn(usize) -> bool) -> usize {
         let (before, range) =
             (self.interpolation_key.saturating_sub(self.from), self.to.saturating_sub(self.from));
@@ -91,7 +93,8 @@ impl<'k, T: Item> Search<'k, T> {
         low
     }
 
-    /// The index of the leaf's first item that is not less than the key, and whether it equals the key.
+    /// Returns the index of the leaf's first item whose key is not less than the search key, and whether the
+    /// two keys are equal.
     fn item(&self, items: &[T]) -> (usize, bool) {
         let at =
             self.partition_point(items.len(), |at| items.get(at).is_some_and(|item| item.key() < self.key));
@@ -138,7 +141,7 @@ impl<T: Item> Sequence<T> {
         }
     }
 
-    /// Number of items less than `key`.
+    /// The number of items whose key is less than `key`.
     pub(crate) fn rank(&self, key: &T::Key) -> usize {
         self.partition_point(|other| other < key)
     }
@@ -215,7 +218,8 @@ impl<T: Item> Sequence<T> {
         previous
     }
 
-    /// Removes the item with `key`. The key should exist; otherwise nodes are copied needlessly.
+    /// Removes the item with `key`. Avoid calling this for a key that does not exist, because the shared
+    /// nodes on the search path are copied even if nothing is removed.
     pub(crate) fn remove(&mut self, key: &T::Key) -> Option<T> {
         let root = Arc::make_mut(self.root.as_mut()?);
         let removed = root.remove(Search::new(key));
@@ -229,7 +233,8 @@ impl<T: Item> Sequence<T> {
 }
 
 impl<T: Item> FromIterator<T> for Sequence<T> {
-    /// Bulk-loads sorted items, much faster than inserting them one by one.
+    /// Builds a sequence from items that are already sorted. This is much faster than inserting them one by
+    /// one.
     fn from_iter<I: IntoIterator<Item = T>>(items: I) -> Sequence<T> {
         let mut items = items.into_iter().peekable();
         let mut level = Vec::new();
@@ -328,9 +333,9 @@ impl<T: Item> Node<T> {
     }
 }
 
-/// The split index for an overfull node of length `len` after an insertion at `at`. If the insertion was at
-/// either end, only the new entry is split off, so that a series of appends or prepends leaves full nodes
-/// rather than half-empty ones.
+/// Returns the index at which to split a node that has grown too long (to `len` entries) through an insertion
+/// at the index `at`. If the insertion was at either end, only the new entry is split off, so that a series
+/// of appends or prepends leaves full nodes rather than half-empty ones.
 fn split_at(at: usize, len: usize) -> usize {
     match at {
         0 => 1,
@@ -339,7 +344,7 @@ fn split_at(at: usize, len: usize) -> usize {
     }
 }
 
-/// Merges child `at` with its neighbor if both are small.
+/// Merges the child at the index `at` with a neighbor if they have at most [`MERGED_MAX`] entries together.
 fn merge<T: Item>(children: &mut Vec<Child<T>>, at: usize) {
     let left = at.saturating_sub(1);
     let Some([one, other]) = children.get(left..left + 2) else { return };
@@ -361,7 +366,7 @@ fn merge<T: Item>(children: &mut Vec<Child<T>>, at: usize) {
 #[derive(Clone, Debug)]
 pub(crate) struct Iter<'a, T: Item> {
     leaf: std::slice::Iter<'a, T>,
-    /// The remaining children at each ancestor level.
+    /// For each ancestor of the current leaf, the children that have not been visited yet.
     ancestors: Vec<std::slice::Iter<'a, Child<T>>>,
 }
 
@@ -440,7 +445,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_sequence_matches_an_ordered_map_and_clones_are_unaffected_by_updates(start in 0usize..3_000, steps in steps(), probes: Vec<u16>) {
+        fn a_sequence_behaves_like_an_ordered_map_and_clones_are_unaffected_by_updates(
+            start in 0usize..3_000, steps in steps(), probes: Vec<u16>
+        ) {
             let mut model: BTreeMap<usize, usize> = (0..start).map(|number| (number * 3, 0)).collect();
             let mut sequence: Sequence<(usize, usize)> = model.iter().map(|(key, value)| (*key, *value)).collect();
             let mut snapshots = Vec::new();

@@ -1,17 +1,18 @@
 //! Trim watermarks for streams, which periodically replace the tombstones of deleted elements.
 //!
-//! During a network partition, a stream may have several primaries. Each primary adds elements only at IDs
-//! that contain its [rank](ElementId::primary_rank), which is its position in the key's preference list. It
-//! therefore knows all elements of that rank, and can write a [trim watermark](super::watermarks): a row that
-//! deletes all elements of that rank up to some ID, except for a list of *retained* elements, which are still
-//! live. The watermark advances only over ranges with several tombstones per retained element. So a stream's
-//! size stays proportional to the number of its live elements, even if an old element is never deleted.
+//! During a network partition, a stream may have several primaries. A primary's
+//! [rank](ElementId::primary_rank) is its position in the key's preference list. Each primary adds elements
+//! only at IDs that contain its own rank. The primary therefore knows all elements whose IDs contain that
+//! rank, and can write a [trim watermark](super::watermarks): a row that deletes all elements of that rank up
+//! to some ID, except for a list of *retained* elements, which are still live. The watermark advances only
+//! over ranges of IDs that have several tombstones for each retained element. So a stream's size stays
+//! proportional to the number of its live elements, even if an old element is never deleted.
 //!
-//! There is one kind of element that a primary may not know although the ID contains its rank: an entry whose
-//! ID the client chose. A primary of any rank may have added such an entry, possibly on the other side of a
-//! network partition. A watermark for stream entries therefore carries a version vector ([`ObservedWrites`]).
-//! The watermark removes the entries and tombstones of other primaries only if the primary that wrote it (its
-//! *author*) had seen them.
+//! There is one exception, in which a primary may not know an element although the element's ID contains the
+//! primary's rank: a stream entry whose ID was chosen by the client. A primary of any rank may have added
+//! such an entry, possibly on the other side of a network partition. A watermark for stream entries therefore
+//! carries a version vector ([`ObservedWrites`]). The primary that writes a watermark is its *author*. The
+//! watermark removes an entry or tombstone that another primary wrote only if the author had seen that row.
 
 use std::collections::BTreeMap;
 
@@ -20,14 +21,14 @@ use super::watermarks::TrimWatermark;
 use super::{ElementId, ElementKind, Elements};
 use crate::version::{Hlc, Version};
 
-/// The rank of IDs that belong to no single primary. No trim watermark covers them, so their tombstones
-/// remain until tombstone GC. A primary at this position in the preference list, or a later one, also uses
-/// this rank.
+/// The rank in element IDs that do not belong to any single primary. No trim watermark covers these IDs, so
+/// their tombstones remain until tombstone GC removes them. A primary whose position in the preference list
+/// is 15 or higher also uses this rank.
 pub const SHARED_RANK: u8 = 15;
-/// The bit position of the primary rank in the sequence number of a stream entry ID.
+/// The position of the lowest bit of the primary's rank within the sequence number of a stream entry ID.
 pub const RANK_SHIFT: u32 = 32;
 
-/// Minimum number of tombstones before a trim is considered.
+/// A *trim* (the writing of a new watermark) is considered only once there are at least this many tombstones.
 const TOMBSTONES_MIN: u64 = 64;
 /// Minimum number of tombstones that a trim must remove for each live element that it retains.
 const TOMBSTONES_PER_RETAINED: usize = 4;
@@ -42,11 +43,11 @@ const METADATA_WATERMARK_TAG: u128 = 4;
 pub struct StreamTrim {
     /// The element ID of the watermark's own row.
     pub watermark_id: ElementId,
-    /// The highest raw element ID that the watermark covers.
+    /// The highest element ID that the watermark covers, as an [`ElementId::raw`] value.
     pub up_to: u128,
     /// The number of tombstones that remain after this trim, plus the number of live elements below the
-    /// watermark. The next trim has to examine all of these again. To amortize that cost, it is considered
-    /// only once the number of tombstones has reached twice this value.
+    /// watermark. The next trim has to examine all of those tombstones and elements again. To amortize that
+    /// cost, the next trim is considered only once the number of tombstones has reached twice this value.
     pub remaining: u64,
     /// The IDs of the live elements below the watermark, ascending. The trim does not delete them.
     pub retained: Vec<ElementId>,
@@ -55,8 +56,8 @@ pub struct StreamTrim {
     pub observed: ObservedWrites,
 }
 
-/// A version vector: the newest write of each primary rank and of each node that the author of a watermark
-/// had seen.
+/// A version vector. For each primary rank and for each node, it holds the timestamp of the newest write that
+/// the author of a watermark had seen from that rank or node.
 ///
 /// Both ranks and nodes are needed. A stream entry records the rank of the primary that added it, but a
 /// tombstone has only its version, which identifies the node that wrote it.
@@ -125,7 +126,7 @@ fn split_observed_and_retained(content: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 impl TrimWatermark {
-    /// The highest raw element ID that the watermark covers.
+    /// See [`StreamTrim::up_to`].
     fn stream_up_to(&self) -> u128 {
         self.content.first_chunk().map_or(0, |raw| u128::from_be_bytes(*raw))
     }
@@ -163,8 +164,8 @@ impl TrimWatermark {
 }
 
 impl ElementId {
-    /// The rank of the primary that owns this stream element ID. Returns `None` if the ID has the
-    /// [`SHARED_RANK`], or if it is not the ID of a stream element.
+    /// The rank that this stream element ID contains, which identifies the primary that the ID belongs to.
+    /// Returns `None` if the ID has the [`SHARED_RANK`], or if it is not the ID of a stream element.
     pub fn primary_rank(self) -> Option<u8> {
         let rank = match self.kind {
             ElementKind::StreamEntry => self.halves().1 >> RANK_SHIFT,
@@ -197,8 +198,8 @@ impl Elements {
     pub fn plan_stream_trim(&self, kind: ElementKind, rank: u8) -> Option<StreamTrim> {
         let watermark_id = ElementId::stream_watermark(kind, rank);
         let previous = self.watermarks.get(&watermark_id);
-        let tombstone_rank = |raw| self.tombstones.rank(&ElementId { kind, raw });
-        let (first, end) = (tombstone_rank(0), tombstone_rank(u128::MAX));
+        let tombstone_index = |raw| self.tombstones.rank(&ElementId { kind, raw });
+        let (first, end) = (tombstone_index(0), tombstone_index(u128::MAX));
         if ((end - first) as u64)
             < previous.map_or(0, TrimWatermark::remaining).saturating_mul(2).max(TOMBSTONES_MIN)
         {
@@ -243,11 +244,12 @@ impl Elements {
         })
     }
 
-    /// Computes the version vector for a new watermark: the writes that are evident from the stream's current
-    /// rows, and those that the `previous` watermark had observed.
+    /// Computes the version vector for a new watermark: it includes the writes whose versions appear in the
+    /// stream's current rows, and the writes that the author of the `previous` watermark had seen.
     fn observed(&self, previous: Option<&TrimWatermark>) -> ObservedWrites {
-        // A stream's metadata begins with one element per rank, which is rewritten by every `XADD` that a
-        // primary of that rank executes.
+        // A stream's metadata begins with one element for each rank. Every `XADD` rewrites the element for
+        // the rank of the primary that executes it, so that element has the version of the rank's latest
+        // `XADD`.
         let rank_elements = self.iter(ElementKind::Stream, 0).map_while(|element| {
             Some((u8::try_from(element.id.raw).ok().filter(|rank| *rank <= SHARED_RANK)?, element.version))
         });
@@ -313,10 +315,10 @@ mod tests {
     }
 
     proptest! {
-        /// The primary of rank 0 trims the stream. The elements in `others` belong to a primary of another
-        /// rank, and those in `survivors` are never deleted.
+        /// The primary of rank 0 trims the stream. The elements whose numbers are in `others` belong to a
+        /// primary of another rank, and those in `survivors` are never deleted.
         #[test]
-        fn trimming_bounds_tombstones_and_preserves_live_elements(
+        fn trimming_limits_the_number_of_tombstones_and_preserves_live_elements(
             others in prop::collection::btree_set(0u64..400, 0..16),
             survivors in prop::collection::btree_set(0u64..400, 0..16),
             is_metadata in any::<bool>(),

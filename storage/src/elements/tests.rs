@@ -1,5 +1,5 @@
 //! Tests that merging elements obeys the CRDT laws, and that a store returns the same records as a simple
-//! model, whether it reads from memory or from disk.
+//! model, whether the store reads from memory or from disk.
 
 use std::collections::BTreeMap;
 
@@ -41,10 +41,11 @@ fn steps() -> impl Strategy<Value = Vec<(u64, Step)>> {
         1 => Just(Step::Delete),
         1 => any::<Option<u64>>().prop_map(Step::Expire),
     ];
-    // The map's keys are the timestamps, which makes all versions unique.
+    // The timestamps are generated as the keys of a map, so that all versions are unique.
     prop::collection::btree_map(1u64..60, step, 0..14).prop_map(|steps| steps.into_iter().collect())
 }
 
+/// Calls `work` with the row that `step` writes at the timestamp `hlc`.
 fn with_row(hlc: u64, step: &Step, work: impl FnOnce(&Row<'_>)) {
     let mut patch = Patch::default();
     match step {
@@ -86,6 +87,8 @@ fn commit(store: &Store, row: &Row<'_>) {
     store.commit(&mut batch).unwrap();
 }
 
+/// Creates a store without a row cache, and commits `steps` to it. The store treats a collection as *large*
+/// if it has more than `large_collection_threshold` elements, and then reads it by a different code path.
 fn store_of(steps: &[(u64, Step)], large_collection_threshold: usize) -> Store {
     let options = StoreOptions { row_cache_bytes: 0, large_collection_threshold, ..StoreOptions::new("") };
     let store = Store::open_memory(&MemoryDisk::new(), &options).unwrap();
@@ -93,6 +96,8 @@ fn store_of(steps: &[(u64, Step)], large_collection_threshold: usize) -> Store {
     store
 }
 
+/// The properties of `record` that all replicas must agree on: its value, the names and values of its
+/// elements, its digest, and its expiry.
 #[allow(clippy::type_complexity)]
 fn visible_state(
     record: &Record,
@@ -124,7 +129,10 @@ proptest! {
     }
 
     #[test]
-    fn replicas_converge_after_exchanging_the_differing_buckets(steps in steps(), sides: [u16; 2]) {
+    fn replicas_converge_after_exchanging_the_elements_whose_bucket_digests_differ(
+        steps in steps(), sides: [u16; 2]
+    ) {
+        // `sides` has one bit mask for each of the two replicas. It selects the steps that the replica has.
         let steps_of_side = |side: u16| -> Vec<_> {
             steps.iter().enumerate().filter(|(at, _)| side >> at & 1 > 0).map(|(_, step)| step.clone()).collect()
         };
@@ -144,7 +152,9 @@ proptest! {
     }
 
     #[test]
-    fn large_and_small_read_paths_report_the_same_key_state(steps in steps(), flush_hlc in 0u64..40) {
+    fn a_key_has_the_same_state_whether_or_not_it_is_read_as_a_large_collection(
+        steps in steps(), flush_hlc in 0u64..40
+    ) {
         let [large, small] = [0, usize::MAX].map(|large_collection_threshold| {
             let store = store_of(&steps, large_collection_threshold);
             store.set_flush_versions(&[version(flush_hlc)]).unwrap();
@@ -157,8 +167,10 @@ proptest! {
     }
 
     #[test]
-    fn tombstone_gc_resurrects_no_element_and_leaves_no_old_tombstone(steps in steps(), hlc in 1u64..70, large in 0usize..9) {
-        let (store, hlc) = (store_of(&steps, large), Hlc(hlc));
+    fn tombstone_gc_resurrects_no_element_and_leaves_no_old_tombstone(
+        steps in steps(), hlc in 1u64..70, large_threshold in 0usize..9
+    ) {
+        let (store, hlc) = (store_of(&steps, large_threshold), Hlc(hlc));
         let watermark = GcWatermark { hidden: hlc, counted: hlc, purged: hlc };
         store.raise_gc_watermarks(&[(key().slot(), watermark)]).unwrap();
         store.purge(key().slot(), None, 9).unwrap();
@@ -168,7 +180,9 @@ proptest! {
     }
 
     #[test]
-    fn reads_match_the_merged_rows_across_restarts_and_flushes(steps in steps(), restart_mask in any::<u16>(), flush_mask in any::<u16>()) {
+    fn reads_match_the_merged_rows_across_restarts_and_flushdb(
+        steps in steps(), restart_mask in any::<u16>(), flush_mask in any::<u16>()
+    ) {
         let disk = MemoryDisk::new();
         let options = StoreOptions { row_cache_bytes: 1 << 20, ..StoreOptions::new("") };
         let mut store = Store::open_memory(&disk, &options).unwrap();
@@ -206,7 +220,7 @@ proptest! {
 }
 
 #[test]
-fn scores_are_ordered_as_numbers() {
+fn encoded_scores_sort_in_numeric_order() {
     let scores = [f64::NEG_INFINITY, -1e300, -2.5, -0.1, 0.0, 1e-300, 3.0, f64::INFINITY];
     let keys = scores.map(score_key);
     assert!(keys.is_sorted() && score_key(-0.0) == score_key(0.0));

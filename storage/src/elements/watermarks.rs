@@ -1,12 +1,13 @@
 //! Trim watermarks: list elements that are popped in the order in which they were pushed need no tombstones.
 //!
 //! A list element's ID consists of a *position* (the upper 64 bits) and the actor that pushed it. Positions
-//! grow outward from [`LIST_MIDDLE`], to the left and to the right. Once all elements that an actor pushed on
-//! one side have been popped up to some position, the actor records that position in a single row, its *trim
-//! watermark*. A replica that receives the row drops those elements. Only that actor may write the watermark,
-//! because no other actor is guaranteed to know all of those elements. A position is *covered* by a
-//! watermark, or *below* it, if it lies between the middle of the list and the watermark's position. A
-//! watermark never supersedes a row with a newer version, regardless of its position.
+//! are assigned outward from [`LIST_MIDDLE`], the *middle* of the list: they decrease on the left side and
+//! increase on the right side. Once all elements that an actor pushed on one side have been popped up to some
+//! position, the actor records that position in a single row, its *trim watermark*. A replica that receives
+//! the row drops those elements. Only the actor that pushed the elements may write the watermark, because no
+//! other actor is guaranteed to know all of them. A position is *covered* by a watermark, or *below* it, if
+//! it lies between the middle of the list and the watermark's position. A watermark never supersedes a row
+//! whose version is newer than the watermark's, even if it covers the row's position.
 //!
 //! Streams also have trim watermarks: see [`StreamTrim`](super::StreamTrim).
 
@@ -73,7 +74,8 @@ impl Elements {
         self.watermarks.get(&ElementId::list_watermark_id(pushed).or_else(|| pushed.stream_watermark_id())?)
     }
 
-    /// Whether a trim watermark supersedes the row of `version` at `id`. `content` is `None` for a tombstone.
+    /// Whether a trim watermark supersedes the row of the element `id` that has the given `version`.
+    /// `content` is `None` for a tombstone.
     pub(crate) fn is_trimmed(&self, id: ElementId, version: Version, content: Option<&[u8]>) -> bool {
         self.watermark_for(id).is_some_and(|watermark| {
             watermark.version >= version
@@ -152,7 +154,7 @@ impl Elements {
             .into_iter()
             .chain(changed_positions(true))
             .reduce(inner_position);
-        // If the side has no live element, a watermark may cover all its tombstones.
+        // If this side of the list has no live element, a watermark may cover all tombstones on this side.
         let outermost_tombstone = self
             .outermost_tombstone(is_right)
             .into_iter()
@@ -165,9 +167,9 @@ impl Elements {
     }
 
     /// Computes a watermark that deletes the element `popped`. `list_side` describes the side of the list
-    /// that the element was on. Returns the ID of the watermark's row, and the position up to which it trims.
-    /// Returns `None` if the watermark would also cover the position of a live element, in which case the
-    /// deletion needs a tombstone.
+    /// that the element was on. Returns the ID of the watermark's row, and the position up to which the
+    /// watermark trims the list. Returns `None` if the watermark would also cover the position of a live
+    /// element, in which case the deletion needs a tombstone.
     pub fn list_watermark_after_pop(
         &self,
         popped: ElementId,
@@ -182,8 +184,8 @@ impl Elements {
     }
 
     /// The outermost position on one side of the list that is known to have been used: by a live element, a
-    /// tombstone, or the watermark of `actor`. The next push must go further out, so that a replica that has
-    /// missed a pop cannot confuse the new element with the popped one.
+    /// tombstone, or the watermark of `actor`. The next push must use a position further from the middle, so
+    /// that a replica that has missed a pop cannot confuse the new element with the popped one.
     pub fn outermost_position(&self, is_right: bool, actor: u64) -> Option<u64> {
         let end = ElementId { kind: ElementKind::List, raw: if is_right { u128::MAX } else { 0 } };
         let rank = self.live.rank(&end);
@@ -222,9 +224,10 @@ pub(super) fn is_valid_watermark(id: ElementId, content: &[u8]) -> bool {
 /// The positions on one side of a list that limit how far a trim watermark can advance.
 #[derive(Clone, Copy, Debug)]
 pub struct ListSide {
-    /// The position of the innermost live element.
+    /// The position of the live (not deleted) element that is closest to the middle.
     innermost_live: Option<u64>,
-    /// The position of the outermost deleted element, if the side has no live element.
+    /// The position of the deleted element that is furthest from the middle. `None` if the side has a live
+    /// element or no deleted element.
     outermost_tombstone: Option<u64>,
 }
 

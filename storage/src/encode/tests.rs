@@ -1,4 +1,5 @@
-//! Tests that rows are encoded as fixed, known bytes (*golden* encodings), and that decoding restores them.
+//! Tests that sample rows (*golden* rows) are encoded as fixed, known bytes, and that decoding an encoded row
+//! restores the original row.
 //!
 //! Decoding must reject truncated row keys, and must never panic on corrupt bytes.
 
@@ -30,10 +31,10 @@ fn golden_row(cell: Cell, expiry: Option<u64>, body: Body<'static>) -> Row<'stat
     Row { key: KeyRef::new(3, b"foo"), cell, version, expiry: expiry.map(UnixMillis), body }
 }
 
-/// The encoding is frozen, because users' disks contain it. Changing it requires a new format and a
-/// migration.
+/// The encoding must stay as it is, because existing data directories use it. A change would require a new
+/// version of the storage format, and a migration of existing data.
 #[test]
-fn the_row_encoding_is_unchanged_since_format_3() {
+fn the_row_encoding_has_not_changed_since_storage_format_3() {
     let base = Version { hlc: Hlc(5), node: 6 };
     let cases = [
         (

@@ -21,7 +21,8 @@ const LIMITED_DISK_BYTES: u64 = 32 << 10;
 
 type Entries = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// A simulated disk. Cheap to clone: all clones share one disk, which outlives the store opened on it.
+/// A simulated disk. Cheap to clone: all clones share one disk, and its data remains after the store that
+/// uses it has been closed.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryDisk {
     disk: Arc<RwLock<Disk>>,
@@ -86,7 +87,7 @@ impl MemoryDisk {
         self.disk.read().unsynced.len()
     }
 
-    /// Total number of rows read or stepped over.
+    /// Total number of rows that walks have visited or stepped over.
     pub fn rows_read(&self) -> u64 {
         self.disk.read().rows_read.load(Ordering::Relaxed)
     }
@@ -107,7 +108,8 @@ impl MemoryDisk {
         self.disk.write().free_bytes = bytes;
     }
 
-    /// Sets whether disk reads and syncs block. Unsynced writes and memory-only reads are not affected.
+    /// Sets whether disk reads and syncs block. Writes that do not request a sync and memory-only reads never
+    /// block.
     pub fn set_hanging(&self, is_hanging: bool) {
         self.hang.state.lock().0 = is_hanging;
         self.hang.changed.notify_all();
@@ -128,13 +130,14 @@ impl MemoryDisk {
     }
 
     /// Discards the dirty marks, which record the parts of the Merkle trees that must be rehashed, as if they
-    /// had never been persisted. The simulation injects this bug on purpose, to verify that its checks detect
-    /// it.
+    /// had never been persisted. The simulation injects this bug on purpose, to verify that the simulation's
+    /// checks detect such a loss.
     pub fn lose_dirty_marks(&self) {
         self.disk.write().entries_mut(Family::Dirty).clear();
     }
 
-    /// Sets whether memory-only reads report that they would need disk I/O.
+    /// Sets whether the disk is *cold*, which means that none of its data is cached. Memory-only reads then
+    /// report that they would need disk I/O.
     pub fn set_cold(&self, cold: bool) {
         self.disk.write().cold = cold;
     }
@@ -144,7 +147,7 @@ impl Disk {
     /// Consumes `bytes` of free space.
     ///
     /// # Errors
-    /// [`StorageError::Full`] if they do not fit. The free space is then unchanged.
+    /// [`StorageError::Full`] if fewer than `bytes` bytes are free. The free space is then unchanged.
     fn consume_space(&mut self, bytes: u64) -> Result<(), StorageError> {
         let Some(free_bytes) = &mut self.free_bytes else { return Ok(()) };
         let remaining = free_bytes.checked_sub(bytes);
@@ -189,7 +192,7 @@ impl Disk {
     }
 }
 
-/// The engine on a [`MemoryDisk`].
+/// An engine that stores its entries on a [`MemoryDisk`].
 #[derive(Debug)]
 pub(crate) struct MemoryEngine {
     disk: MemoryDisk,
@@ -197,7 +200,7 @@ pub(crate) struct MemoryEngine {
 }
 
 impl MemoryEngine {
-    /// Opens `disk`. Compactions drop the rows that `flush_versions` have deleted.
+    /// Opens `disk`. Compactions drop the rows that `FLUSHDB` has deleted, according to `flush_versions`.
     pub(crate) fn new(disk: MemoryDisk, flush_versions: FlushVersions) -> MemoryEngine {
         MemoryEngine { disk, flush_versions }
     }
@@ -303,7 +306,8 @@ impl Engine for MemoryEngine {
         let mut superseded = SupersededFilter::new(self.flush_versions.all());
         let mut disk = self.disk.disk.write();
         // Treat all writes as synced, as RocksDB compacts only data that it has flushed to files. Otherwise a
-        // crash could undo a newer row after the compaction has dropped the older row that it superseded.
+        // crash could undo a newer row after the compaction has dropped the older row of the same cell, and
+        // both rows would be lost.
         disk.unsynced.clear();
         let [rows, ..] = &mut disk.families;
         rows.retain(|key, value| !superseded.should_drop(key, value));

@@ -29,29 +29,30 @@ use crate::flush_version::FlushVersions;
 use crate::options::StoreOptions;
 use crate::stats::{CorruptionStats, EngineStats};
 
-/// How many levels `stats` reports.
+/// The number of LSM tree levels for which `stats` reports the number of files.
 const LEVELS: usize = 7;
 /// The total size of the memtables is checked before a batch of at least this size is written. Such a batch
 /// holds large values or thousands of rows, so the check costs little compared with the write.
 const LARGE_BATCH_BYTES: usize = 1 << 20;
 /// Before a large batch is written, the memtables are flushed if their total size exceeds this multiple of
-/// [`StoreOptions::memtable_bytes`]. RocksDB itself limits only the number of memtables. That does not bound
-/// their size, because a memtable grows to hold a batch of any size.
+/// [`StoreOptions::memtable_bytes`]. RocksDB itself limits only the number of memtables. That limit does not
+/// bound their total size, because a memtable grows to hold a batch of any size.
 const BUFFERED_FLUSHES_MAX: usize = 4;
 
-/// RocksDB's error messages that are treated as a full disk. The second says only that an earlier write
-/// failed. If that write failed for a reason other than a full disk, it has already reported its own error.
+/// The RocksDB error messages that are taken to mean that the disk is full. The second message says only that
+/// an earlier write failed. If that earlier write failed for a reason other than a full disk, the real error
+/// has already been reported to its caller.
 const NO_SPACE_MESSAGES: [&str; 2] = ["No space left on device", "Writer has previous error"];
 
-/// The engine on a RocksDB database.
+/// An engine that stores its entries in a RocksDB database.
 pub(crate) struct RocksEngine {
     // The iterator pools are declared before the database, so that they are dropped first.
     memory_iterators: IteratorPool,
     disk_iterators: IteratorPool,
     /// The open database; `None` if reopening it failed. Write-locked while it is being reopened.
     open: RwLock<Option<Arc<DB>>>,
-    /// Set after a failed write or a failed read-write open. Writes are rejected until the database is
-    /// reopened.
+    /// Set after a write has failed, or if the database could not be opened for writing. Writes are rejected
+    /// until the database is reopened.
     is_read_only: AtomicBool,
     /// Whether the database became read-only while it may have had unsynced writes. `sync` then fails until
     /// the database is reopened.
@@ -59,8 +60,8 @@ pub(crate) struct RocksEngine {
     dir: PathBuf,
     tuning: tuning::Tuning,
     corruption_stats: Mutex<CorruptionStats>,
-    /// Held during long operations (copying, compaction) to prevent the database from being reopened. Does
-    /// not block reads.
+    /// Held during long operations (copying, compaction) to prevent the database from being reopened. This
+    /// lock does not block reads.
     maintenance: Mutex<()>,
     unsynced_write: WriteOptions,
     synced_write: WriteOptions,
@@ -70,8 +71,8 @@ pub(crate) struct RocksEngine {
 type DbGuard<'a> = MappedRwLockReadGuard<'a, Arc<DB>>;
 
 impl RocksEngine {
-    /// Opens or creates the database in `options.dir`. Compactions drop the rows that `flush_versions` have
-    /// deleted.
+    /// Opens or creates the database in `options.dir`. Compactions drop the rows that `FLUSHDB` has deleted,
+    /// according to `flush_versions`.
     pub(crate) fn open(
         options: &StoreOptions,
         flush_versions: FlushVersions,
@@ -85,8 +86,8 @@ impl RocksEngine {
             Err(full @ StorageError::Full { .. }) => (tuning.open_read_only(&dir).map_err(|_| full)?, true),
             opened => (opened?, false),
         };
-        // Remove the files of an interrupted salvage. The database is open, so no other process can be using
-        // them.
+        // Remove the files of an interrupted salvage. This process now has the database open, so no other
+        // process can be using those files.
         swap::remove_scratch(&dir)?;
         Ok(RocksEngine::from_db(db, is_read_only, dir, tuning))
     }
@@ -139,7 +140,8 @@ impl RocksEngine {
         match opened {
             Ok(db) => {
                 **open = Some(Arc::new(db));
-                // Recovery has flushed the write-ahead log to SST files.
+                // While opening the database, RocksDB has replayed the write-ahead log and flushed its writes
+                // to SST files.
                 self.has_unsynced_writes.store(false, Ordering::Release);
                 Ok(())
             }
@@ -156,9 +158,9 @@ impl RocksEngine {
         self.is_read_only.store(true, Ordering::Release);
     }
 
-    /// Converts `error` to a [`StorageError`], and updates the corruption statistics if it reports
-    /// corruption. If it reports a full disk, stops all writes, because a sync of the write-ahead log would
-    /// then fail, and RocksDB cannot recover from a failed sync.
+    /// Converts `error` to a [`StorageError`]. If the error indicates corruption, also updates the corruption
+    /// statistics. If the error indicates a full disk, also stops all writes, because a sync of the
+    /// write-ahead log would then fail, and RocksDB cannot recover from a failed sync.
     fn storage_error(&self, error: rocksdb::Error) -> StorageError {
         let error = storage_error(error);
         match error {
@@ -187,8 +189,8 @@ impl RocksEngine {
         let written = throttled.and_then(|()| {
             db.write_opt(WriteBatch::from_data(batch), options).map_err(|error| self.storage_error(error))
         });
-        // A write reads no SST file, so this error comes from a compaction that hit the corruption. None of
-        // the batch was written.
+        // A write reads no SST file, so a corruption error must come from a background compaction that has
+        // read a corrupt block. None of the batch was written.
         if let Err(StorageError::Corrupt { .. }) = written {
             self.stop_writes();
         }
@@ -314,7 +316,7 @@ impl Engine for RocksEngine {
         DiskSpace { size: disk.f_blocks * disk.f_frsize, free }
     }
 
-    /// Reopens the database, which blocks reads.
+    /// Reopens the database. Reads are blocked until it is open again.
     fn make_writable(&self) -> Result<(), StorageError> {
         let mut open = self.open.write();
         if !self.is_read_only.load(Ordering::Acquire) {
@@ -333,8 +335,8 @@ impl Engine for RocksEngine {
     }
 
     /// Encoded batches identify column families by ID, so RocksDB's IDs must equal the discriminants of
-    /// [`Family`]. RocksDB assigns IDs in the order of creation, so they can differ in a directory that was
-    /// created without some of the families and gained them later.
+    /// [`Family`]. RocksDB assigns IDs in the order of creation, so the IDs can be wrong in a database that
+    /// was created without some of the families and gained them later.
     fn check(&self) -> Result<(), StorageError> {
         let db = self.database()?;
         for family in Family::ALL.into_iter().filter(|family| *family != Family::Rows) {
@@ -343,7 +345,7 @@ impl Engine for RocksEngine {
             // The family's ID follows the batch's 12-byte header and the operation's one-byte type.
             if probe.data().get(13).copied().map(usize::from) != Some(family as usize) {
                 return Err(StorageError::corrupt(format!(
-                    "column family {} has an unexpected number",
+                    "column family {} has an unexpected ID",
                     family.name()
                 )));
             }
@@ -394,8 +396,9 @@ impl Engine for RocksEngine {
         let errors_before = errors();
         with_flush_watchdog(&db, || {
             db.flush().map_err(|error| self.storage_error(error))?;
-            // This call first flushes the writes that have arrived since the flush above, so it needs the
-            // watchdog too. It does not return errors, so they are detected by the error count.
+            // `compact_range_opt` first flushes the writes that have arrived since the flush above, so it too
+            // needs the watchdog that repeats lost flush requests. It does not return errors, so a failure is
+            // detected by comparing RocksDB's count of background errors before and after.
             db.compact_range_opt(None::<&[u8]>, None::<&[u8]>, &options);
             Ok(())
         })?;
@@ -403,8 +406,8 @@ impl Engine for RocksEngine {
             return Ok(());
         }
         // The compaction failed. If the cause was corruption, RocksDB rejects the following test write.
-        // Nothing needs to be done here in that case, because the next regular write is rejected too, and
-        // reopens the database.
+        // Nothing needs to be done here in that case, because RocksDB will reject the next regular write too,
+        // and `write` will then reopen the database.
         let mut probe = WriteBatch::default();
         probe.delete_cf(&family(&db, Family::Meta)?, []);
         if let Err(StorageError::Corrupt { .. }) =
@@ -413,9 +416,9 @@ impl Engine for RocksEngine {
             return Ok(());
         }
         drop((db, maintenance));
-        // Otherwise, assume that the disk was full. From then on, RocksDB rejects compactions whose input is
-        // larger than the free space, even if the output would be tiny. Reopening the database lifts that
-        // restriction.
+        // Otherwise, assume that the disk was full. Once the disk has been full, RocksDB rejects compactions
+        // whose input is larger than the free space, even if the output would be tiny. Reopening the database
+        // lifts that restriction.
         self.stop_writes();
         self.make_writable()?;
         Err(StorageError::Full { detail: "a compaction was aborted".into() })
@@ -472,9 +475,10 @@ impl tuning::Tuning {
     }
 }
 
-/// The names of Gyre's column families in ID order, followed by any others that another version of Gyre has
-/// created in `dir`. RocksDB opens a database only if all its families are listed, and the database must be
-/// opened even to find out that its format version is unsupported.
+/// The names of Gyre's column families in ID order, followed by the names of any further families that
+/// another version of Gyre has created in `dir`. RocksDB opens a database only if the caller lists all its
+/// families. Gyre must be able to open a database of another version, if only to read its format version and
+/// report that the format is unsupported.
 fn family_names(dir: &Path) -> Vec<String> {
     let mut names: Vec<String> = Family::ALL.iter().map(|family| family.name().to_owned()).collect();
     for other in DB::list_cf(&Options::default(), dir).unwrap_or_default() {

@@ -1,6 +1,6 @@
-//! Reads of a collection that may not fit in memory. They iterate over its elements on disk, and return
-//! either a *projection*, which has only the requested elements, or a *summary*, which has only the digest
-//! and the number of the elements.
+//! Reads of a collection that may not fit in memory. These reads iterate over the collection's elements on
+//! disk. They return either a *projection*, which contains only the requested elements, or a *summary*, which
+//! contains the number of elements and their digest instead of the elements themselves.
 
 use std::collections::BTreeSet;
 
@@ -35,8 +35,9 @@ pub(crate) struct LargeKeyReader<'a> {
     engine: &'a dyn Engine,
     /// The common prefix of the key's row keys.
     key_prefix: Vec<u8>,
-    /// Elements at or below this version are superseded. It is the greater of the register's version and the
-    /// flush version. On disk the register sorts after the elements, so it is read separately before them.
+    /// Elements at or below this version are superseded. This version is the greater of the register's
+    /// version and the flush version. On disk the register sorts after the elements, so
+    /// [`LargeKeyReader::open`] looks it up in advance.
     base: Version,
 }
 
@@ -62,9 +63,9 @@ impl<'a> LargeKeyReader<'a> {
     }
 
     /// Reads the key's record. Rows that apply to the whole collection, such as its expiry, are always
-    /// included. For every other element, from the ID `from` on, `choose` decides what to do. It receives the
-    /// ID, version and content of the element's newest row, as [`Elements::put`](crate::Elements::put) does.
-    /// Superseded and trimmed elements are skipped without a call.
+    /// included. For every other element whose ID is at least `from`, the callback `choose` decides what to
+    /// do. It receives the ID, version and content (`None` for a tombstone) of the element's newest row.
+    /// Superseded and trimmed elements are skipped without calling `choose`.
     pub(crate) fn scan(
         &self,
         strings: Strings,
@@ -115,8 +116,9 @@ impl<'a> LargeKeyReader<'a> {
                 if should_keep { ElementAction::Keep } else { ElementAction::Count }
             })?;
             self.base = assembler.complete.as_ref().map_or(self.base, |record| record.base().max(self.base));
-            // If a new register superseded elements that were already counted, start over: they were not
-            // kept, so they cannot be subtracted from the counts and the digest.
+            // Start over if a register row that was written during the scan supersedes elements that were
+            // already counted. Those elements are no longer in memory, so they cannot be subtracted from the
+            // counts and the digest.
             if oldest.is_none_or(|oldest| oldest > self.base) {
                 return Ok(assembler);
             }
@@ -156,8 +158,8 @@ impl<'a> LargeKeyReader<'a> {
     }
 }
 
-/// Whether the element describes the whole key: its expiry, a trim watermark, or the marker that makes the
-/// register's value obsolete.
+/// Whether the element applies to the whole key. Such an element holds the key's expiry or a trim watermark,
+/// or is the [`ElementId::REWRITTEN`] marker, which says that the register's value must be ignored.
 fn is_collection_wide(id: ElementId) -> bool {
     id.kind == ElementKind::Metadata || id == ElementId::REWRITTEN
 }

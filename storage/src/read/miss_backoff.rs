@@ -1,7 +1,7 @@
 //! Backoff for memory-only reads. A read is first attempted without disk I/O. If it turns out to need the
-//! disk (a *miss*), it starts over as a disk read, and the attempt has wasted about half the cost of a full
-//! read. If the data set is much larger than memory, almost all attempts miss. So after a series of misses,
-//! most reads skip the attempt.
+//! disk (a *miss*), it starts over as a disk read, and the work of the first attempt, about half that of a
+//! full read, is wasted. If the data set is much larger than memory, almost all attempts miss. So after a
+//! series of misses, most reads skip the memory-only attempt and go straight to disk.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -9,13 +9,14 @@ use std::sync::atomic::{AtomicU32, Ordering};
 /// the backoff, one read in 16 is still attempted in memory.
 const CONSECUTIVE_MISSES_MAX: u32 = 16;
 
-/// Number of attempts that missed or were skipped since the last hit. Concurrent updates may be lost, which
-/// is harmless for a heuristic.
+/// Number of attempts that missed or were skipped since the last attempt that succeeded (a *hit*). Concurrent
+/// updates may be lost, which is harmless for a heuristic.
 #[derive(Debug, Default)]
 pub(crate) struct MissBackoff(AtomicU32);
 
 impl MissBackoff {
-    /// Returns the result of `read`, or `None` without calling it while backing off.
+    /// Calls `read`, a memory-only read that returns `None` on a miss, and returns its result. During the
+    /// backoff, usually returns `None` without calling `read`.
     pub(crate) fn attempt<T, E>(&self, read: impl FnOnce() -> Result<Option<T>, E>) -> Result<Option<T>, E> {
         let count = self.0.load(Ordering::Relaxed);
         let found = if count < CONSECUTIVE_MISSES_MAX || count.is_multiple_of(CONSECUTIVE_MISSES_MAX) {
@@ -47,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn attempts_are_sampled_after_consecutive_misses_and_resume_after_a_hit() {
+    fn after_consecutive_misses_most_attempts_are_skipped_until_one_hits() {
         let backoff = MissBackoff::default();
         assert_eq!(attempts(&backoff, CONSECUTIVE_MISSES_MAX, None), CONSECUTIVE_MISSES_MAX);
         assert_eq!(attempts(&backoff, 10 * CONSECUTIVE_MISSES_MAX, None), 10);

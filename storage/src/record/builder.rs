@@ -47,7 +47,7 @@ impl<'a> RecordBuilder<'a> {
                 self.add_siblings(actor, row.version, base, Cow::Borrowed(set));
             }
             (Cell::Element { .. } | Cell::Patch, _) => self.elements.put_row(row),
-            // The body does not match the cell: not a valid row.
+            // The row is invalid, because its body does not match the kind of its cell.
             _ => {}
         }
     }
@@ -74,9 +74,9 @@ impl<'a> RecordBuilder<'a> {
         &mut self.elements
     }
 
-    /// Whether the value of the register row with `version` is obsolete, because a later write has set the
-    /// [`ElementId::REWRITTEN`] marker. An in-place update such as `SETRANGE` sets it when it copies a long
-    /// string into elements (*chunks*).
+    /// Whether the value of the register row with `version` is obsolete, because a later write has added the
+    /// marker element [`ElementId::REWRITTEN`]. An in-place update such as `SETRANGE` adds this marker when
+    /// it copies a long string into elements (*chunks*).
     pub(crate) fn is_rewritten_since(&self, version: Version) -> bool {
         self.elements.rewritten_at().is_some_and(|at| at > version)
     }
@@ -102,9 +102,9 @@ impl<'a> RecordBuilder<'a> {
                     *own = cell;
                 }
             }
-            // A record stores its number of counter cells in 16 bits. A key gains one cell per actor that
-            // increments it, which is about one per node restart, so this limit is unlikely to be reached.
-            // Further cells are ignored.
+            // A record stores its number of counter cells in 16 bits. A key has one cell for each actor that
+            // has incremented it, so it gains at most about one cell per node restart, and is unlikely to
+            // reach the limit. Cells beyond the limit are ignored.
             Err(at) if self.counters.len() < usize::from(u16::MAX) => self.counters.insert(at, cell),
             Err(_) => {}
         }
@@ -115,9 +115,9 @@ impl<'a> RecordBuilder<'a> {
         self.register.map_or(Version::ZERO, |register| register.version)
     }
 
-    /// The register to encode. A [purge marker](Record::apply_gc_watermark), the placeholder register of a
-    /// key that tombstone GC hides, is left out if the key has other cells, because those cells were written
-    /// as if the key had no register.
+    /// The register to encode. When tombstone GC hides a deleted key, it replaces the key's register with a
+    /// placeholder of version zero, the [purge marker](Record::apply_gc_watermark). That placeholder is left
+    /// out if the key has other cells, because those cells were written as if the key had no register.
     fn visible_register(&self) -> Option<Register<'a>> {
         let has_cells = !self.counters.is_empty() || !self.siblings.is_empty() || !self.elements.is_empty();
         self.register.filter(|r| r.version > Version::ZERO || !has_cells)
@@ -141,8 +141,8 @@ impl<'a> RecordBuilder<'a> {
         Some(self.elements.newer_than(self.base()).end_bulk_load()).filter(|elements| !elements.is_empty())
     }
 
-    /// Appends the encoding of the collected rows, without the elements. Appends nothing if there are no such
-    /// rows.
+    /// Appends the encoding of all collected rows except the elements. Appends nothing if no rows other than
+    /// elements were collected.
     pub(crate) fn encode_into(&self, out: &mut Vec<u8>) {
         if self.register.is_none() && self.counters.is_empty() && self.siblings.is_empty() {
             return;

@@ -1,8 +1,9 @@
 //! A key's *effective expiry*: the time at which the key as a whole ceases to exist. It is derived from all
-//! the key's rows, because the register, each sibling and a collection can have their own expiry.
+//! the key's rows, because a key can have several expiries: one for its register, one for each sibling, and
+//! one for its collection.
 //!
-//! The functions here ignore the rows that `FLUSHDB` has deleted: those at or below their `flush_version`
-//! argument.
+//! Several functions here take a `flush_version` argument. They ignore the rows at or below that version,
+//! which `FLUSHDB` has deleted.
 
 use super::{Record, Register};
 use crate::elements::Elements;
@@ -60,8 +61,8 @@ impl Record {
     pub(crate) fn effective_expiry(&self, flush_version: Version) -> EffectiveExpiry {
         let elements = self.elements().map(|elements| elements.borrow_newer_than(flush_version));
         let collection = elements.filter(|elements| elements.kind().is_some());
-        // A live string hides a collection, which becomes visible when the string expires. So the key exists
-        // until both have expired.
+        // A key can have both a string and a collection. Clients then see only the string until it expires,
+        // and the collection afterward. So the key exists until both have expired.
         self.effective_string_expiry(flush_version).max(
             collection
                 .map_or(EffectiveExpiry::ABSENT, |elements| EffectiveExpiry::from_expiry(elements.expiry())),
@@ -96,7 +97,8 @@ impl Record {
     }
 
     /// For a key with siblings: the latest effective expiry among its siblings, including the plain value
-    /// unless a write with a causal context has replaced it.
+    /// (the one written without a causal context), unless a write with a causal context has replaced that
+    /// value.
     fn effective_sibling_expiry(&self) -> EffectiveExpiry {
         let state = self.sibling_state();
         let live = state.set.siblings().iter().filter(|sibling| sibling.is_live(UnixMillis(0)));

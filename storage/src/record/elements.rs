@@ -5,8 +5,8 @@
 //! element = ID (kind u8, u128 BE) | version (hlc u64, node u64) | length + 1 varint (0: tombstone) | content
 //! ```
 //!
-//! A read may request only some of a key's elements. `omitted kinds` then has a bit set for each
-//! [`ElementKind`] of which the key has further elements that the record leaves out.
+//! A read may request only some of a key's elements. The field `omitted kinds` is then a bit mask with one
+//! bit per [`ElementKind`]. A bit is set if the key has elements of that kind that the record leaves out.
 
 use super::{ELEMENTS, Record, put_version, version_at};
 use crate::elements::{ElementId, ElementKind, Elements, take_content};

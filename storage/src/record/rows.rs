@@ -7,7 +7,8 @@ use crate::row::{Body, Cell, Row};
 use crate::version::Version;
 
 impl Record {
-    /// Every row of the record, as rows of `key`.
+    /// Every row of the record. A record does not store its key, so the caller passes the `key` to put in the
+    /// rows.
     pub fn rows<'a>(&'a self, key: KeyRef<'a>) -> impl Iterator<Item = Row<'a>> + 'a {
         let register = self.register().filter(|r| r.version > Version::ZERO).map(|r| Row {
             key,
@@ -54,7 +55,8 @@ impl Record {
     }
 
     /// The rows that a repair must send: those that `other` lacks or has an older version of. Omits counter
-    /// and sibling cells whose base is outdated, because they can never count again.
+    /// and sibling cells whose base has been superseded, because such cells can never contribute to the key's
+    /// value again.
     pub fn rows_missing_in<'a>(
         &'a self,
         other: &'a Record,
@@ -71,8 +73,9 @@ impl Record {
         })
     }
 
-    /// Whether a replica with this record does not need `row`: it has that row, a newer row of the same cell,
-    /// or a row that supersedes it.
+    /// Whether this record makes `row` redundant, so that a replica that has the record does not need the
+    /// row. That is the case if the record contains `row` itself, a newer row of the same cell, or a row of
+    /// another cell that supersedes `row`.
     pub fn covers(&self, row: &Row<'_>) -> bool {
         match (row.cell, row.body) {
             (Cell::Register, _) if row.version == self.base() => {

@@ -5,25 +5,30 @@
 //! cells × { actor u64, version (hlc, node), base (hlc, node), length u32, encoded set }  by ascending actor
 //! ```
 //!
-//! Each actor writes all the siblings of the key that it knows, as a [`SiblingSet`], into its own cell,
-//! together with the newest register version that it has seen (the *base*). The key's siblings are the merge
-//! (*join*) of the sets of the cells that have the greatest base. The register's value counts as one more
-//! sibling if the register's version is that base and no write in those cells has replaced the value. `SET`
-//! and `DEL` give the key a newer base, so they replace all siblings.
+//! Each actor has its own cell. In that cell it stores a [`SiblingSet`] with all the siblings of the key that
+//! it knows of, and the newest register version that it has seen (the *base*). The key's siblings are the
+//! merge (*join*) of the sets of the cells that have the greatest base. The register's value counts as one
+//! more sibling, provided that the register's version equals that greatest base, and that no write in those
+//! cells has replaced the value. `SET` and `DEL` give the key a newer base, so they replace all siblings.
 //!
 //! A cell *descends* from another if its set already reflects every write in the other's set.
 //!
-//! A record drops two kinds of redundant cells. The first is a cell from which a newer cell with the same
-//! base descends. The second is a cell with an outdated base, if the cell's own version is not above the
-//! greatest base. Dropping them loses nothing. An actor's later rows descend from its earlier ones, so
-//! whatever supersedes a cell's newest row also supersedes its older rows, should they arrive again. The
-//! merge of records therefore remains commutative, associative and idempotent. Once a write has seen all
-//! other writes, its cell is the only one left.
+//! A record drops a cell as redundant in two cases:
 //!
-//! A redundant cell is kept if the row that supersedes it has an *older* version than the cell. The cell's
-//! actor must give its next row a higher version than this one, and would not find such a high version
-//! anywhere else in the record. If the kept cell has an outdated base, reads ignore it. This case arises when
-//! a `SET` on a node with a lagging clock is concurrent with a write that has a causal context.
+//! 1. A newer cell with the same base descends from it. So once a write has seen all other writes, the cell
+//!    of that write is the only one left.
+//!
+//! 2. Its base is older than the greatest base, and its own version is not above the greatest base either.
+//!
+//! Dropping these cells loses nothing, even if an older row of a dropped cell arrives again. An actor's later
+//! rows descend from its earlier ones, so whatever superseded the cell's newest row also supersedes the older
+//! row. The merge of records therefore remains commutative, associative and idempotent.
+//!
+//! Both cases require the superseding row to be newer than the cell. If that row has an *older* version, the
+//! cell is kept although it is redundant. The reason is that the cell's actor must give its next row a higher
+//! version than the cell has now, and only the cell itself records that version. If the kept cell has an
+//! outdated base, reads ignore the cell. That happens when a `SET` on a node with a lagging clock is
+//! concurrent with a write that has a causal context.
 
 use std::borrow::Cow;
 
@@ -54,20 +59,22 @@ pub struct SiblingCell<'a> {
 /// The join of all sibling cells of a record.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SiblingState<'a> {
-    /// The version that the set is based on: the register's, or a newer one that a cell refers to.
+    /// The version that the set is based on: the register's version, or the base of a sibling cell if that
+    /// base is newer.
     pub base: Version,
     /// The values written with a causal context. In the set's version vector, the reserved actor [`PLAIN`]
     /// stands for the writes without a context.
     pub set: SiblingSet<'a>,
-    /// The dot (the write's ID) of the *plain* value, the one written without a context, if there is such a
-    /// value. Its actor is [`PLAIN`]. A write replaces the plain value only if its context covers this dot.
+    /// The *plain* value is the value that was written without a context. If there is one, this field holds
+    /// its *dot*, the pair of actor and timestamp that identifies the write. The dot's actor is [`PLAIN`]. A
+    /// write replaces the plain value only if its context covers this dot.
     pub plain: Option<Dot>,
 }
 
 /// One of the values that a client sees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LiveSibling<'a> {
-    /// The dot of the write that created the value. Its actor is [`PLAIN`] if the write had no context.
+    /// The dot of the write that created the value. The dot's actor is [`PLAIN`] if the write had no context.
     pub dot: Dot,
     pub expiry: Option<UnixMillis>,
     pub value: ValueView<'a>,
@@ -82,10 +89,10 @@ pub(super) struct StagedSiblings<'a> {
 }
 
 impl StagedSiblings<'_> {
-    /// Whether `other`, a row of the same cell, wins the merge: it is newer, or it has the same version and
-    /// the expiry sweeper has freed fewer of its values. Registers follow the same rule (see
-    /// [`Register::is_superseded_by`]). The sweeper frees the values one by one in order of expiry, so the
-    /// row with fewer freed values has every value that the other has.
+    /// Whether `other`, a row of the same cell, replaces `self` in a merge. It does if it is newer, or if it
+    /// has the same version and the expiry sweeper has freed fewer of its values. Registers follow the same
+    /// rule (see [`Register::is_superseded_by`]). The sweeper frees the values one by one in order of expiry,
+    /// so the row with fewer freed values has every value that the other has.
     fn is_superseded_by(&self, other: &StagedSiblings<'_>) -> bool {
         let swept = |staged: &StagedSiblings<'_>| decoded(&staged.cell()).swept_count();
         self.version < other.version
@@ -127,13 +134,13 @@ impl Record {
         self.head().first().is_some_and(|flags| flags & SIBLINGS != 0)
     }
 
-    /// The sibling cells on the current base, by ascending actor.
+    /// The sibling cells that have the greatest base, in ascending order of actor ID.
     pub fn sibling_cells(&self) -> impl Iterator<Item = SiblingCell<'_>> {
         let base = self.sibling_base();
         self.all_sibling_cells().filter(move |cell| cell.base == base)
     }
 
-    /// All sibling cells, including those on an older base.
+    /// All sibling cells, including those with an older base.
     pub(super) fn all_sibling_cells(&self) -> impl Iterator<Item = SiblingCell<'_>> {
         let block = self.sibling_block().unwrap_or_default();
         let mut rest = block.get(BLOCK_HEADER_BYTES..).unwrap_or_default();
@@ -149,7 +156,8 @@ impl Record {
         self.all_sibling_cells().count()
     }
 
-    /// Whether the record retains the sibling cell of `actor`, because the other cells do not supersede it.
+    /// Whether the record has a sibling cell of `actor`. Returns `false` if that cell was dropped as
+    /// redundant.
     pub(crate) fn has_sibling_cell_of(&self, actor: u64) -> bool {
         self.all_sibling_cells().any(|cell| cell.actor == actor)
     }
@@ -162,8 +170,8 @@ impl Record {
         SiblingState { base, set, plain: self.plain_dot(base) }
     }
 
-    /// Every value that a client sees at `now`, newest first: those written with a context, and the one
-    /// written without a context, unless a write with a context has replaced it.
+    /// Every value that a client sees at `now`, newest first: the values written with a context, and the
+    /// plain value if no write with a context has replaced it.
     pub fn siblings(&self, now: UnixMillis) -> Vec<LiveSibling<'_>> {
         let state = self.sibling_state();
         let live = state.set.siblings().iter().filter(|sibling| sibling.is_live(now));
@@ -185,8 +193,8 @@ impl Record {
         siblings
     }
 
-    /// The dot of the plain value, whose event is the timestamp of the newest row that contributes to that
-    /// value. `None` if the register's version is not `base`, or if the key has no plain value.
+    /// The dot of the plain value. Its `event` field is the timestamp of the newest row that contributes to
+    /// the plain value. `None` if the register's version is not `base`, or if the key has no plain value.
     fn plain_dot(&self, base: Version) -> Option<Dot> {
         let register = self.base();
         if register != base {
@@ -200,10 +208,10 @@ impl Record {
         Some(Dot { event, actor: PLAIN })
     }
 
-    /// If the record is a [purge marker](Record::apply_gc_watermark), returns the base for new siblings. The
-    /// key is then deleted or expired, but some replicas may still return its old rows. The base is just
-    /// above the GC watermark, so it supersedes those rows, and it is the same on all nodes with the same
-    /// watermark.
+    /// Returns the base for new siblings if the record is a [purge marker](Record::apply_gc_watermark), the
+    /// placeholder for a deleted or expired key that tombstone GC hides. Replicas that do not hide the key
+    /// yet may still return its old rows. The returned base is just above the GC watermark, so it supersedes
+    /// those rows. All nodes with the same watermark compute the same base.
     fn purge_marker_base(&self) -> Option<Version> {
         let purge_marker = self.register().filter(|_| self.is_purge_marker())?;
         Some(Version { hlc: Hlc::from_millis(purge_marker.expiry?.0.saturating_add(1)), node: 0 })
@@ -231,7 +239,7 @@ impl Record {
         self.all_sibling_cells().map(|cell| cell.base).fold(self.base(), Version::max)
     }
 
-    /// Whether the record contains `cell` or supersedes it.
+    /// Whether the record contains `cell`, or a row that supersedes `cell`.
     pub(super) fn covers_siblings(&self, cell: &SiblingCell<'_>) -> bool {
         let base = self.sibling_base();
         cell.base < base
@@ -293,7 +301,7 @@ impl<'a> super::RecordBuilder<'a> {
     }
 }
 
-/// The cells that a record with `register` retains.
+/// The cells of `staged` that are not dropped as redundant, given that the record's register is `register`.
 pub(super) fn retained_cells<'b>(
     register: Option<Register<'_>>,
     staged: &'b [StagedSiblings<'_>],
@@ -314,7 +322,8 @@ pub(super) fn retained_cells<'b>(
     };
     let mut retained_cells: Vec<SiblingCell<'b>> =
         cells.iter().filter(|cell| !is_superseded(cell)).copied().collect();
-    // A safety limit. This many actors with mutually concurrent writes do not occur in practice.
+    // This limit is only a safeguard. In practice, far fewer than `CELLS_MAX` actors write to a key
+    // concurrently.
     retained_cells.truncate(CELLS_MAX);
     retained_cells
 }
@@ -337,9 +346,9 @@ pub(super) fn put_cells(out: &mut Vec<u8>, cells: &[SiblingCell<'_>]) {
     }
 }
 
-/// Whether `other` supersedes `cell`, which has the same base. If their versions are equal, the actor IDs
-/// break the tie. Equal versions are possible because a node that has lost its disk has also lost the
-/// persisted upper bound of its clock, and might assign a version again under its new actor ID.
+/// Whether `other` supersedes `cell`, which has the same base. If the two cells have equal versions, the
+/// actor IDs break the tie. Equal versions are possible because a node that has lost its disk has also lost
+/// the persisted upper bound of its clock, and might assign a version again under its new actor ID.
 fn supersedes(other: &SiblingCell<'_>, cell: &SiblingCell<'_>) -> bool {
     let is_newer = (other.version, other.actor) >= (cell.version, cell.actor);
     is_newer && decoded(other).descends_from(&decoded(cell))

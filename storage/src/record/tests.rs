@@ -57,8 +57,9 @@ fn an_expired_register_is_invisible() {
     assert_eq!(record.expiry(NOW), None);
 }
 
+/// A row is *swept* if its value has expired and the expiry sweeper has freed the value.
 #[test]
-fn a_swept_row_is_invisible_and_loses_merges_to_its_unswept_form() {
+fn a_swept_row_is_invisible_and_a_merge_with_the_unswept_row_restores_its_value() {
     let (at, value) = (Some(UnixMillis(2_000)), Some(&b"10"[..]));
     let [unswept, swept] = [value, None].map(|value| Record::from_register(version(5), at, value));
     assert_eq!(Record::decode(swept.encoded()).unwrap(), swept);
@@ -78,14 +79,14 @@ fn a_swept_row_is_invisible_and_loses_merges_to_its_unswept_form() {
     );
     let later = Record::from_register(version(6), None, None);
     assert_eq!([unswept.merge(&later), later.merge(&swept)], [later.clone(), later.clone()]);
-    // Counters based on the register expired with it.
+    // A counter cell that is based on the swept register counts as expired too.
     let incremented = swept.merge(&Record::from_row(&counter_row(1, 6, version(5), 3)));
     assert_eq!([1_999, 2_000].map(|now| incremented.view(UnixMillis(now))), [None, None]);
     assert!(!later.register().unwrap().is_swept());
 }
 
 #[test]
-fn counters_of_two_actors_add_up_on_their_base_only() {
+fn counter_cells_are_added_to_their_base_until_a_newer_register_supersedes_them() {
     let base = Record::from_register(version(5), None, Some(b"10"));
     let record = base
         .merge(&Record::from_row(&counter_row(1, 6, version(5), 3)))
@@ -113,7 +114,7 @@ fn a_flush_version_hides_older_rows_and_keeps_newer_ones() {
 }
 
 #[test]
-fn missing_rows_are_exactly_the_newer_ones() {
+fn rows_are_reported_as_missing_only_in_the_older_of_two_records() {
     let key = KeyRef::new(0, b"k");
     let old = Record::from_register(version(5), None, Some(b"v"));
     let new = Record::from_register(version(6), None, Some(b"w")).merge(&Record::from_row(&counter_row(
@@ -138,7 +139,7 @@ fn superseded_counters_affect_neither_digests_nor_repairs() {
     assert_ne!(
         with_newer_base.digest(),
         register.digest(),
-        "the register of the newer base may still arrive"
+        "a counter cell with a newer base is not superseded, because that register row may still arrive"
     );
     assert_eq!(with_newer_base.rows_missing_in(&register, key).count(), 1);
 }
@@ -162,7 +163,7 @@ fn decoding_rejects_corrupt_records_without_panicking() {
 }
 
 #[test]
-fn integers_parse_as_in_redis() {
+fn integers_are_parsed_as_in_redis() {
     for (text, value) in
         [("0", 0), ("-1", -1), ("9223372036854775807", i64::MAX), ("-9223372036854775808", i64::MIN)]
     {
@@ -174,7 +175,7 @@ fn integers_parse_as_in_redis() {
 }
 
 /// A row of the sibling cell of `actor`, for a write of `value`. `seen` is the write's causal context, as
-/// pairs of actor and event.
+/// pairs of an actor and the timestamp of the last write that was seen from that actor.
 fn sibling_row(
     actor: u64,
     hlc: u64,
@@ -229,6 +230,8 @@ fn a_record_drops_redundant_sibling_cells() {
     );
 }
 
+/// The two cells have the same causal history and no values. If replicas did not all keep the same cell,
+/// their digests would never converge.
 #[test]
 fn the_newer_of_two_equivalent_sibling_cells_wins_on_every_replica() {
     let seen = [(1, 4), (2, 4)];
@@ -247,7 +250,7 @@ fn the_newer_of_two_equivalent_sibling_cells_wins_on_every_replica() {
     assert_eq!(older.merge(&newer), newer);
     assert_eq!(newer.merge(&older), newer);
     let key = KeyRef::new(0, b"k");
-    assert_eq!(newer.rows_missing_in(&older, key).count(), 1, "otherwise the digests would never converge");
+    assert_eq!(newer.rows_missing_in(&older, key).count(), 1, "repair must send the newer cell");
     assert_eq!(older.rows_missing_in(&newer, key).count(), 0);
     assert!(
         newer.view(NOW).is_none() && !newer.is_absent(),
@@ -273,7 +276,7 @@ fn the_newest_sibling_is_the_visible_value_until_it_expires() {
 }
 
 #[test]
-fn a_counter_appears_as_the_sibling_without_a_context() {
+fn a_counter_is_a_sibling_of_values_that_were_written_with_a_causal_context() {
     let incremented = Record::from_row(&counter_row(1, 6, Version::ZERO, 3));
     let written = sibling_row(2, 7, Version::ZERO, &[], b"text");
     let record = incremented.merge(&Record::from_row(&written));
@@ -284,7 +287,7 @@ fn a_counter_appears_as_the_sibling_without_a_context() {
     let record = record.merge(&Record::from_row(&replaced));
     assert_eq!(record.siblings(NOW).len(), 1);
     let incremented_again = record.merge(&Record::from_row(&counter_row(1, 9, Version::ZERO, 4)));
-    assert_eq!(incremented_again.siblings(NOW).len(), 2, "a later increment is a sibling again");
+    assert_eq!(incremented_again.siblings(NOW).len(), 2, "a new increment revives the counter");
 }
 
 #[test]
@@ -333,6 +336,7 @@ fn a_hyperloglog_without_a_register_value_is_live() {
     assert!(!expired.is_live(NOW) && expired.view(NOW).is_none());
 }
 
+/// A *chunk* is an element that holds a piece of a long string. Its ID determines its offset in the string.
 #[test]
 fn a_chunk_beyond_the_maximum_string_length_is_rejected() {
     let is_accepted = |id| {
@@ -346,8 +350,10 @@ fn a_chunk_beyond_the_maximum_string_length_is_rejected() {
     assert!(!is_accepted(ElementId::chunk(1 << 20)) && !is_accepted(ElementId::chunk(usize::MAX)));
 }
 
+/// A *purge marker* is the placeholder record of a key that tombstone GC hides. The base for new siblings is
+/// computed from its expiry.
 #[test]
-fn a_purge_marker_may_have_any_expiry() {
+fn the_sibling_base_of_a_purge_marker_does_not_overflow_at_the_maximum_expiry() {
     let purge_marker = Record::from_register(Version::ZERO, Some(UnixMillis(u64::MAX)), None);
     assert!(purge_marker.is_purge_marker() && purge_marker.sibling_state().base > Version::ZERO);
 }

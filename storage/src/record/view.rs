@@ -15,7 +15,7 @@ pub enum ValueView<'a> {
     Bytes(&'a [u8]),
     /// A counter: the sum of the counter cells, plus the integer in the register if there is one.
     Integer(i64),
-    /// A collection of this kind: its [elements](Record::elements).
+    /// A collection of the given kind. Its contents are available from [`Record::elements`].
     Elements(ElementKind),
 }
 
@@ -59,9 +59,10 @@ impl Record {
         }
     }
 
-    /// The key's string at `now`, without assembling it from its *chunks*, the elements that hold a long
-    /// string after an in-place update. Returns `None` if the key has no live string, or has siblings,
-    /// counters or HyperLogLog additions.
+    /// The key's string at `now`. After an in-place update such as `SETRANGE`, a long string is stored in
+    /// several elements, called *chunks*. This method gives access to such a string without copying the
+    /// chunks into one buffer. Returns `None` if the key has no live string, or has siblings, counters or
+    /// HyperLogLog additions.
     pub fn text(&self, now: UnixMillis) -> Option<ChunkedString<'_>> {
         let is_composite = self.has_counters()
             || self.elements().is_some_and(|elements| elements.len(ElementKind::Sketch) > 0);
@@ -84,10 +85,11 @@ impl Record {
 
     /// Returns an equal record on which [`Record::view`] can be called without enlarging the row cache.
     ///
-    /// `view` memoizes the assembled string, and clones of a record normally share that string. If the string
-    /// is sparse (mostly zeros that are not stored), the returned record does not share it. Otherwise the
-    /// clone in the row cache could hold hundreds of megabytes, while the cache counts only the few chunks
-    /// that are stored.
+    /// `view` memoizes the assembled string, and clones of a record normally share the memoized string,
+    /// including the clone in the row cache. That is a problem if the string is sparse (mostly zeros that are
+    /// not stored): the cached clone could hold hundreds of megabytes, while the cache accounts only for the
+    /// few chunks that are stored. So for a sparse string, the returned record memoizes the string
+    /// separately.
     #[must_use]
     pub fn detached(self) -> Record {
         match self.collection() {
@@ -99,21 +101,23 @@ impl Record {
         }
     }
 
-    /// Whether there is a string, even an expired one, not counting counters and siblings.
+    /// Whether the register or the elements hold a string, which may have expired. Counter cells and siblings
+    /// are not considered.
     pub(super) fn has_string(&self) -> bool {
         let has_value = self.register().is_some_and(|register| register.value.is_some());
         let Some(elements) = self.elements() else { return has_value };
         has_value && !elements.is_rewritten() || elements.has_string()
     }
 
-    /// The string's most recently set expiry: that of the element that overrides the key's expiry if there is
-    /// one, and otherwise that of the register.
+    /// The string's most recently set expiry. An expiry that was set or removed after the register row was
+    /// written is stored in an element, and overrides the register's expiry.
     pub(super) fn string_expiry(&self) -> Option<UnixMillis> {
         let expiry_override = self.elements().and_then(Elements::expiry_override);
         expiry_override.unwrap_or_else(|| self.register().and_then(|register| register.expiry))
     }
 
-    /// Whether the key's value has expired at `now`. A write must not build on an expired value.
+    /// Whether the key's value has expired at `now`. If so, a write must start from an empty key instead of
+    /// modifying the old value.
     pub fn has_expired(&self, now: UnixMillis) -> bool {
         match self.elements().and_then(Elements::expiry_override) {
             Some(at) => at.is_some_and(|at| at <= now),
@@ -127,8 +131,8 @@ impl Record {
         self.has_expired(now) || self.has_sibling_cells() && !self.is_live(now)
     }
 
-    /// Whether this replica's expiry sweeper freed the register's value before a row arrived that extended
-    /// its expiry. Repair must then restore the value.
+    /// Whether this replica's expiry sweeper freed the register's value before the replica received a write
+    /// that had extended the key's expiry. Repair must then restore the value.
     pub(super) fn is_swept_too_early(&self) -> bool {
         let is_extended =
             |elements: &Elements| elements.expiry_override().is_some() && !elements.is_rewritten();
@@ -136,7 +140,7 @@ impl Record {
             && self.register().is_some_and(|register| register.is_swept())
     }
 
-    /// The register's value, combined with any chunks or HyperLogLog cells.
+    /// The register's value, combined with any chunks or HyperLogLog additions.
     fn string(&self) -> Option<&[u8]> {
         let value = self.register().and_then(|register| register.value);
         let Some(Collection { elements, string, .. }) = self.collection().map(Arc::as_ref) else {
@@ -156,7 +160,8 @@ impl Record {
 
     /// The counter cells that contribute to the value: those whose base is the newest register row, which may
     /// be a tombstone, or [`Version::ZERO`] if the key has no register row. If the key has expired and was
-    /// then [recreated](crate::ElementId::REWRITTEN), the cells that were written before that are excluded.
+    /// then [recreated](crate::ElementId::REWRITTEN), the cells that were written before it was recreated are
+    /// excluded.
     pub fn active_counters(&self) -> impl Iterator<Item = CounterCell> + '_ {
         self.active_counters_above(Version::ZERO)
     }
@@ -177,8 +182,8 @@ impl Record {
     /// The *plain* value: the string or counter that was written without a causal context, by commands such
     /// as `SET` and `INCR`. The caller must check whether a sibling has replaced it.
     ///
-    /// A register that counters are based on is normally an integer. If it is not, its string is returned and
-    /// the counters are ignored.
+    /// If counter cells are based on the register, the register normally holds an integer. If it holds any
+    /// other string, that string is returned and the counter cells are ignored.
     pub(super) fn plain_view(&self, now: UnixMillis) -> Option<ValueView<'_>> {
         if self.has_expired(now) {
             return None;
@@ -220,7 +225,8 @@ impl Record {
     }
 }
 
-/// Parses a decimal integer the way Redis's `string2ll` does: no sign but `-`, no leading zeros, no spaces.
+/// Parses a decimal integer the way Redis's `string2ll` does: a `+` sign, leading zeros and spaces are
+/// rejected.
 pub fn parse_integer(bytes: &[u8]) -> Option<i64> {
     let digits = bytes.strip_prefix(b"-").unwrap_or(bytes);
     let canonical = match digits {

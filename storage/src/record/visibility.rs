@@ -1,13 +1,14 @@
-//! Removes from a record the rows that `FLUSHDB` has deleted (by a flush version) or that tombstone GC hides
-//! (by a GC watermark).
+//! Removes the invisible rows from a record: the rows that `FLUSHDB` has deleted, as determined by a flush
+//! version, and the rows that tombstone GC hides, as determined by a GC watermark.
 
 use super::{EXPIRY, Record, RecordBuilder, Register, SIBLINGS, TOMBSTONE};
 use crate::elements::Elements;
 use crate::version::{Hlc, UnixMillis, Version};
 
 impl Record {
-    /// Applies `flush_version`: drops every row at or below it. Unless the register is newer, it becomes a
-    /// tombstone of that version. [`Version::ZERO`] means no flush.
+    /// Applies `flush_version`: drops every row at or below it. Unless the register is newer than
+    /// `flush_version`, the result has a tombstone with that version as its register. A `flush_version` of
+    /// [`Version::ZERO`] means that the database was never flushed.
     pub fn apply_flush_version(&self, flush_version: Version) -> Record {
         let mut cells = self.counters().map(|c| c.version).chain(self.all_sibling_cells().map(|c| c.version));
         if flush_version == Version::ZERO
@@ -26,7 +27,8 @@ impl Record {
         builder.build()
     }
 
-    /// Drops the elements at or below `flush_version`, so that each reader does not have to filter them.
+    /// Drops the elements at or below `flush_version`, so that later readers of the record need not filter
+    /// them out.
     pub(crate) fn without_flushed_elements(self, flush_version: Version) -> Record {
         match self.elements().map(|elements| elements.newer_than(flush_version)) {
             Some(elements) => self.with_elements(elements),
@@ -44,8 +46,8 @@ impl Record {
 
     /// Whether the key is *dead* at `gc_watermark`, that is, was deleted or had expired by that time. For a
     /// string, this means that its register is at or below the watermark, and is either a tombstone that no
-    /// counter is based on or a value that had expired by then. This depends only on the rows, not on a
-    /// clock, so replicas with the same rows agree.
+    /// counter is based on or a value that had expired by then. The result depends only on the rows and the
+    /// watermark, not on a clock, so replicas with the same rows agree.
     pub fn is_dead_at(&self, gc_watermark: Hlc) -> bool {
         if !self.may_be_dead() {
             return false;
@@ -79,10 +81,11 @@ impl Record {
 
     /// Applies `gc_watermark`: if the key is dead, drops the register and every older row.
     ///
-    /// If no newer row remains, the result is a *purge marker*: a record with only a placeholder register of
-    /// version zero, which yields no rows and has the digest of [`Record::ABSENT`]. The marker counts as
-    /// expired (its expiry is the watermark), so an increment writes a new register row, and siblings start
-    /// on a new base. Those writes then supersede the old rows on replicas that do not hide the key yet.
+    /// If no newer row remains, the result is a *purge marker*: a record that has only a placeholder register
+    /// of version zero. [`Record::rows`] returns nothing for such a record, and its digest is that of
+    /// [`Record::ABSENT`]. The marker counts as expired (its expiry is the watermark), so a later increment
+    /// writes a new register row, and a later `VC.SET` uses a new base. Those writes then supersede the old
+    /// rows on replicas that do not hide the key yet.
     pub fn apply_gc_watermark(&self, gc_watermark: Hlc) -> Record {
         if !self.is_dead_at(gc_watermark) {
             return self.clone();
@@ -96,7 +99,7 @@ impl Record {
         builder.build()
     }
 
-    /// Whether this is the purge marker of a dead key.
+    /// Whether this record is the purge marker that [`Record::apply_gc_watermark`] returns for a dead key.
     pub fn is_purge_marker(&self) -> bool {
         self.register().is_some_and(|register| register.version == Version::ZERO)
     }

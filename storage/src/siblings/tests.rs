@@ -1,6 +1,6 @@
-//! Tests sibling sets against causal histories: after any sequence of writes, deletions and merges, each
-//! replica holds exactly the *causal maxima* of the writes that it has received: the writes that no other
-//! received write has replaced.
+//! Compares sibling sets with a simple reference model, [`History`]. After any sequence of writes, deletions
+//! and merges, each replica must hold exactly the values of the *causal maxima*. These are the writes that
+//! the replica has received and that no other received write has replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use super::*;
 const REPLICAS: usize = 4;
 const CLIENTS: usize = 3;
 
-/// One step of a history.
+/// One step of a randomly generated test case.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     /// A client reads at a replica.
@@ -19,7 +19,7 @@ enum Step {
     /// A client writes at a replica, with the context of its last read, or with an empty context if
     /// `is_blind` is set.
     Put { client: usize, replica: usize, is_blind: bool },
-    /// A client sends a replica a deletion of the values that it last read.
+    /// A client asks a replica to delete the values that the client last read.
     Delete { client: usize, replica: usize },
     /// A replica merges another replica's state.
     Sync { from: usize, to: usize },
@@ -39,8 +39,8 @@ fn any_step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// The reference model, which uses no version vectors: a causal history. It maps the number of each known
-/// write to the numbers of the writes that it replaced.
+/// The reference model: an explicit causal history, which uses no version vectors. The writes are numbered,
+/// and the history maps each known write to the set of writes that this write has replaced.
 #[derive(Clone, Debug, Default)]
 struct History(BTreeMap<u64, BTreeSet<u64>>);
 
@@ -68,9 +68,10 @@ struct World {
     actors: Vec<u64>,
     /// The context of each client's last read, as a version vector and as the model's set of writes.
     contexts: Vec<(VersionVector, BTreeSet<u64>)>,
-    /// The numbers of the deletions. A deletion is a write in the model, but has no value in any sibling set.
+    /// The numbers of the writes that are deletions. A deletion is a write in the model, but has no value in
+    /// any sibling set.
     deletions: BTreeSet<u64>,
-    /// The number of the next write, which is also the value that it writes.
+    /// The number of the next write, which is also used as the written value.
     next_write: u64,
 }
 
@@ -158,7 +159,7 @@ proptest! {
     }
 
     #[test]
-    fn join_commutes_associates_and_is_idempotent(steps in prop::collection::vec(any_step(), 1..60)) {
+    fn join_is_commutative_associative_and_idempotent(steps in prop::collection::vec(any_step(), 1..60)) {
         let mut world = World::new();
         steps.into_iter().for_each(|step| world.step(step));
         for a in &world.sets {
@@ -174,8 +175,10 @@ proptest! {
         }
     }
 
+    /// *Sweeping* frees the values that have expired. Afterward, `join` must still be commutative,
+    /// associative and idempotent, and `descends_from` must give the same results as before.
     #[test]
-    fn sweeping_preserves_the_join_laws_and_the_causal_order(
+    fn sweeping_preserves_the_properties_of_join_and_the_causal_order(
         steps in prop::collection::vec(any_step(), 1..60),
         expiries in prop::collection::vec(0..4u64, 1..20),
         sweep_times in prop::collection::vec(0..5u64, REPLICAS),
@@ -238,8 +241,8 @@ proptest! {
     fn decoding_never_panics_and_the_encoding_is_canonical(bytes in prop::collection::vec(any::<u8>(), 0..80), small: bool) {
         let mut bytes = bytes;
         if small {
-            // Random counts and lengths are almost always rejected at once. Small ones reach more of the
-            // decoder.
+            // The decoder almost always rejects random counts and lengths at once. Small byte values,
+            // preceded by a valid format number, exercise more of its code.
             bytes.iter_mut().for_each(|byte| *byte %= 4);
             bytes.insert(0, 1 + u8::from(bytes.len() % 2 == 0));
         }
@@ -251,8 +254,9 @@ proptest! {
     }
 }
 
+/// An excessive count must be rejected before the decoder allocates memory for that many items.
 #[test]
-fn hostile_counts_are_rejected_before_allocating() {
+fn excessive_counts_and_other_malformed_encodings_are_rejected() {
     for bytes in [
         &[1, 0xff, 0xff, 0xff, 0xff, 0x0f][..],
         &[1, 0, 0xff, 0xff, 0xff, 0xff, 0x0f],
@@ -299,10 +303,10 @@ fn the_encoding_is_the_documented_one() {
     assert!(SiblingSet::decode(&encoded_set(2, &[1, 0, 0, 0xc8, 0x01, 0])).is_ok());
 }
 
-/// The case that plain version vectors get wrong (Preguiça et al. 2010, section 2): two clients write through
-/// one actor, and the second has not seen the first one's write.
+/// The case that plain version vectors get wrong (Preguiça et al. 2010, section 2): one actor executes the
+/// writes of two clients, and the second client has not seen the first client's write.
 #[test]
-fn two_clients_of_one_actor_are_concurrent() {
+fn concurrent_writes_of_two_clients_are_both_kept_even_if_one_actor_executes_them() {
     let mut set = SiblingSet::default();
     let put = |set: &mut SiblingSet<'static>, event, value| {
         set.put(Sibling::new(Dot { event, actor: 1 }, None, value));

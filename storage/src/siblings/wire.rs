@@ -1,4 +1,6 @@
-//! The encoding of version vectors and sibling sets in rows, records, messages and contexts.
+//! The encoding of version vectors and sibling sets in rows, records, messages and causal contexts.
+//!
+//! In this layout, an *event* is the timestamp of a write. Together with the actor, it identifies the write.
 //!
 //! ```text
 //! vector   count varint | count × { actor u64 | event u64 }        by ascending actor
@@ -8,9 +10,9 @@
 //! header   actor's index in the vector varint | (actor's last event - sibling's event) varint
 //!          | expiry ms varint (0: none) | value length varint
 //! ```
-//! A set that has a *swept* sibling, one whose value has expired and was freed, uses format 2. It differs
-//! only in the value length: that field is 0 for a swept sibling, which must have an expiry, and the length
-//! plus 1 for any other sibling.
+//! A set that has a *swept* sibling, one whose value has expired and was freed, uses format 2. Format 2
+//! differs from format 1 only in the field `value length`. That field is 0 for a swept sibling, and is the
+//! value's length plus 1 for any other sibling. A swept sibling must have an expiry.
 //!
 //! Integers are little-endian, and varints are LEB128 in shortest form. The encoding is canonical: each set
 //! has exactly one valid encoding.
@@ -27,8 +29,8 @@ const FORMAT_SWEPT: u8 = 2;
 const VECTOR_ENTRY_BYTES: usize = 16;
 
 impl VersionVector {
-    /// Appends the encoded form. Actors beyond [`ACTORS_MAX`] are omitted, so the vector then covers fewer
-    /// events.
+    /// Appends the encoded form. Only the first [`ACTORS_MAX`] actors are encoded. If there are more, the
+    /// encoded vector covers fewer events than `self`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let count = self.0.len().min(ACTORS_MAX);
         varint::put(out, count as u64);
@@ -78,8 +80,8 @@ impl<'a> SiblingSet<'a> {
         self.siblings.iter().for_each(|sibling| out.extend_from_slice(sibling.value));
     }
 
-    /// Decodes the output of [`SiblingSet::encode`], with no trailing bytes. Allocations are bounded by the
-    /// input length.
+    /// Decodes the output of [`SiblingSet::encode`]. Trailing bytes are an error. Allocations are bounded by
+    /// the input length.
     pub fn decode(bytes: &'a [u8]) -> Result<SiblingSet<'a>, MalformedSiblings> {
         let (&format, rest) = bytes.split_first().ok_or(MalformedSiblings)?;
         if format != FORMAT && format != FORMAT_SWEPT {

@@ -8,7 +8,7 @@ use crate::key::{KeyRef, Slot};
 use crate::scan::{self, Detail, PREFIX_END, ScanPage, ScanSpec};
 use crate::version::Version;
 
-/// [`Checkpoint::page`] ends a page once it has reached either of these limits.
+/// [`Checkpoint::page`] ends a page once the page has reached this number of keys, or `PAGE_BYTES` bytes.
 const PAGE_KEYS: usize = 1_024;
 const PAGE_BYTES: usize = 4 << 20;
 

@@ -13,7 +13,7 @@ use crate::options::FsyncPolicy;
 use crate::row::{Cell, Row, is_same_process};
 
 impl Store {
-    /// Writes the rows of `batch` atomically, without any read, and clears the batch.
+    /// Writes the rows of `batch` atomically, without reading from the engine, and clears the batch.
     ///
     /// On return, the operating system has the rows (they are on stable storage under
     /// [`FsyncPolicy::Always`]), and every read sees them. Several threads may commit concurrently.
@@ -32,8 +32,8 @@ impl Store {
     }
 
     /// Like [`Store::commit`], for bulk writes from a thread that may block. If too many memtables are
-    /// waiting to be flushed, it first waits for them, so that the bulk write does not make the engine stall
-    /// other threads' commits. Only one thread at a time should call it.
+    /// waiting to be flushed, it first waits for those flushes, so that the bulk write does not make the
+    /// engine stall other threads' commits. Only one thread at a time should call it.
     pub fn commit_with_backpressure(&self, batch: &mut Batch) -> Result<(), StorageError> {
         // Ignore an error here: the commit below will hit the same error and report it.
         let _ = self.engine.wait_for_flush_backlog();
@@ -64,13 +64,14 @@ impl Store {
         Ok(())
     }
 
-    /// Keeps in memory those rows of `batch`, which a full disk has rejected, that belong to this node's own
-    /// counter and sibling cells. They are the first rows to be written once space is available.
+    /// Called when a full disk has rejected `batch`. Keeps in memory the rows of the batch that belong to
+    /// this node's *own cells*: the counter and sibling cells that only this node writes. These rows are the
+    /// first rows to be written once space is available.
     ///
     /// Other replicas may have stored such a row. This node derives a cell's next row from its local state,
-    /// so if it forgot the rejected row, the next row would undo that write on the other replicas. A restart
-    /// loses the retained rows, which is harmless: the new process is a different actor, with different
-    /// cells.
+    /// so if the rejected row were discarded, the next row would undo that write on the other replicas. A
+    /// restart loses the retained rows, which is harmless: the new process is a different actor, with
+    /// different cells.
     fn retain_rejected_rows(&self, batch: &mut Batch) {
         let (mut rejected, own_actor) = (self.rejected_rows.lock(), batch.actor());
         let (_, chunks) = batch.staged(cache::PREFETCH_KEYS_MAX);
@@ -84,10 +85,11 @@ impl Store {
         }
     }
 
-    /// Whether this node may write its own counter or sibling cells. It may not after an I/O error has
-    /// poisoned the store (which then rejects all writes), or while a row of such a cell that a full disk
-    /// rejected is still unwritten. The cell's next row must be derived from that row, because other replicas
-    /// may have it, but local reads do not return it yet.
+    /// Whether this node may write its own counter or sibling cells. Returns `false` after an I/O error has
+    /// *poisoned* the store, which then rejects all writes. Also returns `false` if a full disk has rejected
+    /// a row of such a cell and that row is still unwritten. Other replicas may have the rejected row, so the
+    /// cell's next row must be derived from it. That is not possible until local reads return the rejected
+    /// row.
     pub fn accepts_own_cells(&self) -> bool {
         self.poison.get().is_none() && !self.has_rejected_rows()
     }
@@ -183,10 +185,10 @@ impl Store {
                 transitions.extend(transition.map(|transition| (key.slot(), key.db, transition)));
             }
         }
-        // This fence prevents two races. If a concurrent read-modify-write has missed these rows, the
-        // caller's later call of `may_have_newer_rmw` detects it (see `TimestampBounds::begin_rmw`). And if a
-        // thread starts to poll the change log now, either the rows are logged below, or that thread's reads
-        // see them.
+        // This memory fence prevents two races. If a concurrent read-modify-write has read its key without
+        // seeing these rows, the caller detects that when it later calls `may_have_newer_rmw` (see
+        // `TimestampBounds::begin_rmw`). And if a thread starts to poll the change log (the list of recently
+        // changed keys) now, either the rows are logged below, or that thread's reads see them.
         fence(Ordering::SeqCst);
         let (_, chunks) = batch.staged(cache::PREFETCH_KEYS_MAX);
         self.changes.add(chunks.flatten().filter_map(|staged| {

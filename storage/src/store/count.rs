@@ -3,7 +3,7 @@
 //! Commits keep a key count for each slot up to date. The count becomes *inexact* if a commit cannot tell
 //! whether a key existed before, or if some keys may have expired. After a restart, every slot is
 //! *uncounted*. A recount makes the count exact again. It scans every key of the slot, so after a restart it
-//! also fills the row cache's Bloom filter.
+//! also fills the *key filter*: the row cache's Bloom filter of all keys.
 
 use std::sync::atomic::Ordering;
 
@@ -23,7 +23,7 @@ use crate::visibility::Visibility;
 /// uncounted slots are extrapolated.
 const UNCOUNTED_SCAN_KEYS_MAX: usize = 1 << 20;
 /// Maximum number of keys in inexact slots that [`Store::count_keys`] recounts: less than a millisecond of
-/// work. Other slots keep their estimates until [`Store::recount_step`] reaches them.
+/// work. The remaining inexact slots keep their estimated counts until [`Store::recount_step`] reaches them.
 const INEXACT_SCAN_KEYS_MAX: usize = 1_024;
 /// Seeking to the start of a range of slots takes about as long as scanning this many keys.
 const SEEK_COST_KEYS: usize = 64;
@@ -55,7 +55,8 @@ impl Store {
         Ok(!self.pending_recounts(now).is_empty())
     }
 
-    /// The slots worth recounting in the background.
+    /// The slots to recount in the background: the uncounted ones while the Bloom filter is being filled, and
+    /// the inexact ones afterwards.
     fn pending_recounts(&self, now: UnixMillis) -> SlotSet {
         let (uncounted, inexact) = self.key_counts.slots_to_recount(&SlotSet::all(), now);
         if self.is_filling_filter() { uncounted } else { inexact }
@@ -81,8 +82,8 @@ impl Store {
         Ok(is_empty)
     }
 
-    /// Invalidates the key counts and the Bloom filter. Salvage needs this, because it can make rows reappear
-    /// without a commit. Must not be called while a recount is running.
+    /// Invalidates the key counts and the Bloom filter. A salvage needs this, because if it loses a row, an
+    /// older row can become visible again without a commit. Must not be called while a recount is running.
     pub(super) fn invalidate_key_counts(&self) {
         self.cache.set_filter_complete(false);
         self.keys_in_filter.store(0, Ordering::Relaxed);
@@ -120,6 +121,7 @@ impl Store {
             self.scan_run(run, &visibility, &mut progress)?;
             scanned += progress.scanned;
             keys_left = keys_left.saturating_sub(progress.scanned + SEEK_COST_KEYS);
+            // If the scan stopped early, the result applies only to the slots that it covered.
             pending.end_before(progress.end);
             results.push((pending, progress.counts));
         }
@@ -138,8 +140,8 @@ impl Store {
         Ok(())
     }
 
-    /// Scans the slots of `run` until `progress.keys_left` keys were scanned, and then to the end of the
-    /// current slot.
+    /// Scans the consecutive slots `run` until `progress.keys_left` keys were scanned, and then to the end of
+    /// the current slot.
     fn scan_run(
         &self,
         run: SlotRun,
@@ -173,6 +175,7 @@ impl Store {
 struct RecountProgress {
     now: UnixMillis,
     is_filling_filter: bool,
+    /// The number of keys that the scan may visit. It is not decremented, but compared with `scanned`.
     keys_left: usize,
     scanned: usize,
     /// The slot of the last key scanned.

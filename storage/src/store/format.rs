@@ -38,7 +38,7 @@ mod tests {
     use crate::store::Store;
 
     #[test]
-    fn an_unknown_format_is_rejected_with_its_version_number() {
+    fn an_unknown_format_is_rejected_with_an_error_that_names_its_number() {
         let disk = MemoryDisk::new();
         let engine = MemoryEngine::new(disk.clone(), FlushVersions::default());
         let mut batch = Batch::default();

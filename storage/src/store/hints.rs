@@ -19,7 +19,8 @@ use crate::slots::SlotSet;
 use crate::version::{Hlc, Version};
 
 /// The row cache hashes keys into *groups*, and rows may be deleted only while no commit to their key's group
-/// is in flight. [`Store::delete_fallback_rows`] checks for that at most this many times before it gives up.
+/// is in flight. [`Store::delete_fallback_rows`] checks at most this many times whether the group is free of
+/// commits, and then gives up.
 pub(super) const HANDOFF_ATTEMPTS_MAX: usize = 10_000;
 /// Like [`HANDOFF_ATTEMPTS_MAX`], for tombstone GC and the expiry sweeper. It is lower because they can retry
 /// the key in their next pass.
@@ -27,14 +28,15 @@ pub(super) const PASS_ATTEMPTS_MAX: usize = 200;
 
 impl Store {
     /// Adds a hint to `batch`: node `target` missed the row of `key` with version `missed`. If hints have
-    /// reached their size limit, or `target` is [closed](Store::close_hints), counts the hint as dropped and
-    /// marks the slot for repair instead. Returns whether the hint was added. Does not read from the engine.
+    /// reached their size limit, or the store has [stopped storing hints](Store::close_hints) for `target`,
+    /// the hint is counted as dropped and the key's slot is marked for repair instead. Returns whether the
+    /// hint was added. Does not read from the engine.
     pub fn hint(&self, batch: &mut Batch, target: u64, key: KeyRef<'_>, missed: Version) -> bool {
         self.hints.stage(batch, target, key, missed)
     }
 
-    /// Up to `limit` hints for `target` in ring order, starting after `after`, or at the first hint if it is
-    /// `None`. May block on disk I/O.
+    /// Up to `limit` hints for `target`, ordered by the ring position of their keys. The page starts with the
+    /// hint that follows `after`, or with the first hint if `after` is `None`. May block on disk I/O.
     pub fn hints_page(
         &self,
         target: u64,
@@ -44,8 +46,9 @@ impl Store {
         hints::page(self.engine.as_ref(), target, after, limit)
     }
 
-    /// Removes the hints in `replayed`, except those that were rewritten in the meantime. Returns the number
-    /// removed. May block on disk I/O.
+    /// Removes the hints in `replayed`, whose keys have been delivered to `target`. A hint stays if another
+    /// missed write has updated it since it was listed. Returns the number of hints removed. May block on
+    /// disk I/O.
     pub fn drop_hints(&self, target: u64, replayed: &[Hint]) -> Result<usize, StorageError> {
         self.check_poison()?;
         let removal = self.hints.begin_removal();
@@ -74,7 +77,7 @@ impl Store {
 
     /// Examines the next `limit` hints of a pass over all hints. Removes the hints whose missed row is older
     /// than `before` or whose target no longer owns any slot, and marks their slots for repair in the same
-    /// batch. Returns `None` when the pass is complete; begin the next one with [`HintExpiryPass::default`].
+    /// batch. Returns `None` when the pass is complete; begin the next pass with [`HintExpiryPass::default`].
     pub fn expire_hints(
         &self,
         mut pass: HintExpiryPass,
@@ -120,8 +123,8 @@ impl Store {
         self.hints.set_bytes_max(bytes_max);
     }
 
-    /// The timestamp of the oldest write to `key` that `target` missed, as far as this node knows; 0 if it
-    /// may have missed any write.
+    /// The timestamp of the oldest write to `key` that `target` missed, as far as this node knows. Returns 0
+    /// if that timestamp is unknown, in which case `target` may lack rows of any age.
     pub fn first_missed(&self, target: u64, key: KeyRef<'_>) -> Hlc {
         self.hints.first_missed(target, key.hash64())
     }
@@ -131,7 +134,7 @@ impl Store {
         self.hints.stats()
     }
 
-    /// The hint counters.
+    /// Totals for all targets, such as the numbers of hints that were stored, delivered and dropped.
     pub fn hint_counts(&self) -> HintCounts {
         self.hints.counts()
     }
@@ -142,7 +145,8 @@ impl Store {
         hints::marks(self.engine.as_ref())
     }
 
-    /// Marks slots for repair on behalf of another node: some node missed rows up to the given timestamps.
+    /// Marks slots for repair at the request of another node. Each slot is paired with the timestamp of the
+    /// newest row that one of its replicas may have missed.
     pub fn mark_slots(&self, marks: &[(Slot, Hlc)]) -> Result<(), StorageError> {
         self.check_poison()?;
         let mut batch = Batch::default();
@@ -154,8 +158,9 @@ impl Store {
     }
 
     /// Removes the repair marks that [`Store::marked_slots`] returned, after anti-entropy has covered their
-    /// slots. A mark that a completed commit has set again in the meantime stays. A cleared slot that was
-    /// incomplete becomes complete and serves reads again, because anti-entropy has restored its lost rows.
+    /// slots. If a commit has completed in the meantime and marked a slot again, that mark stays. An
+    /// incomplete slot whose mark is removed becomes complete and can be read again, because anti-entropy has
+    /// restored its lost rows.
     pub fn clear_marks(&self, marks: &[(Slot, Hlc)]) -> Result<(), StorageError> {
         self.check_poison()?;
         let removal = self.hints.begin_removal();
@@ -210,7 +215,8 @@ impl Store {
 
     /// Removes rows of `key` in two steps: `find`, which may be slow, adds the deletions to a batch, and
     /// `write` writes that batch. Returns whether any rows were removed. Returns `None`, and does nothing, if
-    /// the key has a hint, or if a commit to the key's cache group is in flight at each of the `attempts`.
+    /// the key has a hint, or if it has checked `attempts` times and always found a commit to the key's group
+    /// in the row cache in flight.
     pub(super) fn remove_rows(
         &self,
         key: KeyRef<'_>,
@@ -250,7 +256,7 @@ impl Store {
         })
     }
 
-    /// Writes `batch`, which typically holds deletions, without syncing. If a crash undoes a deletion, the
+    /// Writes `batch` without syncing. The batch typically holds deletions. If a crash undoes a deletion, the
     /// task that requested it finds the entry again and repeats the deletion.
     pub(super) fn write_unsynced(&self, batch: &mut Batch) -> Result<(), StorageError> {
         if batch.is_empty() {

@@ -1,5 +1,6 @@
 //! Large collections, which have so many elements that an ordinary read does not wait for them to load. This
-//! module loads such a collection into the row cache, and serves anti-entropy for one that stays on disk.
+//! module loads such a collection into the row cache, and lets anti-entropy compare and read a collection
+//! that is not loaded.
 
 use std::cell::RefCell;
 use std::iter;
@@ -31,16 +32,16 @@ pub struct ElementsPage {
 }
 
 impl Store {
-    /// Loads the collection `key` into the row cache, unless it does not fit or another load is in progress.
-    /// May take seconds.
+    /// Loads the collection `key` into the row cache, if it fits and no other load is in progress. May take
+    /// seconds.
     pub fn warm(&self, key: KeyRef<'_>) -> Result<(), StorageError> {
         self.load_lock
             .try_lock()
             .map_or(Ok(()), |load_guard| self.load_if_it_fits(key, &load_guard).map(drop))
     }
 
-    /// Whether all of `key` fits in the row cache's memory budget. May load the key to find out, which can
-    /// take seconds.
+    /// Whether the whole record of `key` fits in the row cache's memory budget. May load the key to find out,
+    /// which can take seconds.
     pub fn fits_memory(&self, key: KeyRef<'_>) -> Result<bool, StorageError> {
         Ok(self.read_unless_large(key, false)?.is_some()
             || self.load_if_it_fits(key, &self.load_lock.lock())?)
@@ -100,6 +101,8 @@ impl Store {
         Ok(Some(assembler.into_record()))
     }
 
+    /// Remembers that `key` is a large collection. If the collection did not fit in the row cache,
+    /// `oversized_base` is the version of its register at that time.
     pub(super) fn record_large_key(&self, key: KeyRef<'_>, oversized_base: Option<Version>) {
         let mut large_keys = self.large_keys.lock();
         if large_keys.len() >= LARGE_KEYS_MAX {
@@ -112,8 +115,8 @@ impl Store {
         LargeKeyReader::open(self.engine.as_ref(), key, self.flush_versions.for_db(key.db))
     }
 
-    /// The database and name of the key in `range` whose [`hash64`](KeyRef::hash64) is `hash`, if it has
-    /// rows. May block on disk I/O.
+    /// The database and name of the key in `range` whose [`hash64`](KeyRef::hash64) is `hash`; `None` if the
+    /// store has no rows of such a key. May block on disk I/O.
     pub fn find_key_by_hash(
         &self,
         range: PrefixRange,
@@ -142,9 +145,10 @@ impl Store {
         Ok(bucket_digests.finish())
     }
 
-    /// The elements of `key` in the buckets that `diff` lists, from ID `from` on, up to about `bytes_max`
-    /// bytes of memory. A page takes at least one element, however long. If the key is a string that is
-    /// stored as elements (*chunks*), all of them are returned on one page. May block on disk I/O.
+    /// The elements of `key` in the buckets that `diff` lists, from ID `from` on, as one page that takes up
+    /// to about `bytes_max` bytes of memory. A page contains at least one element, even if that element
+    /// exceeds the limit. If the key is a string that is stored as elements (*chunks*), all of them are
+    /// returned on one page. May block on disk I/O.
     pub fn elements_page(
         &self,
         key: KeyRef<'_>,
@@ -166,7 +170,7 @@ impl Store {
             ElementAction::Keep
         })?;
         // Omit a key that is dead (deleted or expired as of the GC watermark). One page does not show whether
-        // the whole key is dead, so confirm that with a summary of all its elements.
+        // the whole key is dead, so if the page looks dead, check all elements of the key.
         let (record, hidden) = (assembler.into_record(), self.gc_watermarks.for_slot(key.slot()).hidden);
         if record.is_dead_at(hidden) && reader.summary(|_, _| false)?.into_record().is_dead_at(hidden) {
             return Ok(ElementsPage { record: record.apply_gc_watermark(hidden), next: None });

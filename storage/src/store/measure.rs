@@ -1,7 +1,8 @@
-//! The store's part of eviction: size accounting and sampling of keys with their access statistics.
+//! The store's part of eviction: it measures the size of the live data, and samples keys, with their access
+//! statistics, as candidates for eviction.
 //!
-//! File sizes do not show the amount of live data, because files retain overwritten and deleted rows until
-//! they are compacted.
+//! Measuring requires a scan. File sizes do not show the amount of live data, because files retain
+//! overwritten and deleted rows until they are compacted.
 
 use super::Store;
 use crate::access_stats::AccessStats;
@@ -20,12 +21,12 @@ const KEY_OVERHEAD_BYTES: usize = 8;
 pub struct MeasureRequest {
     /// The position prefix (the top 32 bits of a ring position) at which the page begins.
     pub from: u64,
-    /// Once this many keys were scanned, including deleted and expired ones, the page ends at the next change
-    /// of prefix.
+    /// Once this many keys were scanned, including deleted and expired ones, the page ends before the next
+    /// key that has a different prefix.
     pub keys: usize,
     /// Keys that have expired at this time are not counted.
     pub now: UnixMillis,
-    /// The slots whose size is also reported separately.
+    /// The slots whose total size is reported in [`MeasuredPage::selected_bytes`].
     pub selected: SlotSet,
     /// Whether to scan only the `selected` slots, and return their keys as eviction candidates.
     pub with_samples: bool,
@@ -49,13 +50,14 @@ pub struct MeasuredPage {
 pub struct EvictionSample {
     pub db: u8,
     pub key: Vec<u8>,
-    /// The version of its newest row.
+    /// The version of the key's newest row.
     pub version: Version,
     pub bytes: u64,
     pub expiry: Option<UnixMillis>,
-    /// The time of its last write, or of its last read that [`AccessStats`] has recorded, whichever is later.
+    /// The time of the key's last write, or of its last read that [`AccessStats`] has recorded, whichever is
+    /// later.
     pub used_at: UnixMillis,
-    /// Its recent read count.
+    /// The number of recent reads of the key.
     pub reads: u16,
 }
 
@@ -77,7 +79,8 @@ impl Store {
         Ok(page)
     }
 
-    /// Adds about `keys_max` keys of `run` to `page`. Returns the number scanned.
+    /// Scans about `keys_max` keys of the range `run`, and adds the sizes of the live ones to `page`. Returns
+    /// the number of keys scanned.
     fn measure_run(
         &self,
         request: &MeasureRequest,

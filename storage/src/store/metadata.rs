@@ -22,8 +22,8 @@ const META_USER_END: &str = "user/";
 /// The name of the record that is written to probe for free space.
 const PROBE_NAME: &str = "room";
 
-/// How far the clock mark is set ahead of the timestamp that raises it. Because of this lead, commits need to
-/// write the mark only once per interval of this length.
+/// When a timestamp exceeds the clock mark, the mark is set this far ahead of that timestamp. Because of this
+/// lead, commits need to write the mark only once per interval of this length.
 const CLOCK_MARK_LEAD_MS: u64 = 400;
 
 impl Store {
@@ -107,9 +107,9 @@ impl Store {
         Ok(())
     }
 
-    /// Raises the clock mark to at least `hlc`, with the same durability as a commit. This is for the
-    /// timestamps that this node, as a coordinator, assigns to rows that only other nodes store. Writes only
-    /// if the mark is behind, which happens at most a few times per second.
+    /// Raises the clock mark to at least `hlc`, with the same durability as a commit. A coordinator needs
+    /// this when it assigns a timestamp to a row that only other nodes store, because no local commit raises
+    /// the mark then. Writes only if the mark is behind, which happens at most a few times per second.
     pub fn persist_clock(&self, hlc: Hlc) -> Result<(), StorageError> {
         if hlc <= self.clock_mark() {
             return Ok(());
@@ -129,8 +129,9 @@ impl Store {
     /// 400 ms.
     ///
     /// The process's hybrid logical clock resumes from the [clock mark](Store::clock_mark), which may still
-    /// be in the future. That lead would spread through the cluster and add to the clock skew, until healthy
-    /// nodes reject each other's messages. CockroachDB waits at startup for a similar reason.
+    /// be in the future. Without the wait, peers would advance their own clocks to these future timestamps.
+    /// That would add to the clock skew, and healthy nodes could end up rejecting each other's messages as
+    /// too far in the future. CockroachDB waits at startup for a similar reason.
     pub fn startup_delay(&self, now: UnixMillis) -> Duration {
         Duration::from_millis(self.clock_mark().millis().saturating_sub(now.0).min(CLOCK_MARK_LEAD_MS))
     }

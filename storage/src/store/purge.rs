@@ -18,7 +18,7 @@ use crate::scan::{self, Detail, ScanSpec};
 use crate::tree::PrefixRange;
 use crate::version::{Hlc, Version};
 
-/// Maximum number of superseded rows of one key that one batch removes.
+/// Maximum number of a key's superseded rows that are removed in one batch.
 const BATCH_ROWS_MAX: usize = if cfg!(test) { 4 } else { 1 << 20 };
 
 /// The result of one step of tombstone GC.
@@ -30,7 +30,7 @@ pub struct PurgeStep {
     pub keys: usize,
     /// Number of rows removed, including superseded counter and sibling cells of live keys.
     pub rows: usize,
-    /// Number of keys skipped because they were being written or have hints.
+    /// Number of keys skipped because they were being written or had hints.
     pub busy: usize,
     /// The position prefix (the top 32 bits of a ring position) at which to continue; `None` when the slot is
     /// done.
@@ -65,7 +65,7 @@ impl Store {
         })
     }
 
-    /// Hides the rows of `record` that are dead at the GC watermark of the key's slot.
+    /// Hides the rows of `record` if the key is dead at the GC watermark of its slot.
     pub(super) fn hide_dead(&self, key: KeyRef<'_>, record: Record) -> Record {
         // Fast path: most reads are of live keys, and need no watermark.
         if !record.may_be_dead() {
@@ -73,9 +73,10 @@ impl Store {
         }
         let watermark = self.gc_watermarks.for_slot(key.slot());
         let visible = record.apply_gc_watermark(watermark.hidden);
-        // For a dead key, `visible` is a *purge marker*: an empty record that counts as expired. Return it
-        // until all replicas hide the key, so that an increment writes a new register for its counter. A
-        // replica that still sees the tombstone would discard a counter without one.
+        // For a dead key, `visible` is a *purge marker*: an empty record that counts as expired. Return the
+        // marker until all replicas hide the key. It makes an increment write a new register row as the base
+        // of its counter cell. Without that row, a replica that still sees the key's tombstone would discard
+        // the counter cell.
         if visible.is_purge_marker() && record.is_dead_at(watermark.counted) {
             Record::ABSENT
         } else {
@@ -83,10 +84,10 @@ impl Store {
         }
     }
 
-    /// Runs tombstone GC on about `keys_max` keys of `slot`, from the prefix `from` on (the slot's first if
-    /// `None`). Removes all rows of each key that is dead at the GC watermark, in one batch per key. Also
-    /// removes the superseded counter and sibling cells of live keys. To continue, call it with
-    /// [`PurgeStep::next`]. May block; calls must not overlap.
+    /// Runs tombstone GC on about `keys_max` keys of `slot`, starting at the position prefix `from`, or at
+    /// the beginning of the slot if `from` is `None`. Removes all rows of each key that is dead at the GC
+    /// watermark, in one batch per key. Also removes the superseded counter and sibling cells of live keys.
+    /// To continue, call it again with [`PurgeStep::next`] as `from`. May block; calls must not overlap.
     pub fn purge(&self, slot: Slot, from: Option<u64>, keys_max: usize) -> Result<PurgeStep, StorageError> {
         self.check_poison()?;
         let watermark = self.gc_watermarks.for_slot(slot).purged;
@@ -230,7 +231,8 @@ struct Purgeable {
     rows: usize,
 }
 
-/// Whether the key of `record` has rows for tombstone GC to remove.
+/// Whether the key of `record` has rows for tombstone GC to remove. `sibling_cells` and `elements` are the
+/// numbers of such cells on disk, including superseded ones that `record` omits.
 fn has_purgeable(record: &Record, (sibling_cells, elements): (usize, usize), watermark: Hlc) -> bool {
     let base = record.base();
     let retained = record.elements().map_or(0, |elements| elements.rows().count());
@@ -244,12 +246,12 @@ fn has_purgeable(record: &Record, (sibling_cells, elements): (usize, usize), wat
         || record.counters().any(|cell| cell.base < base && cell.version.hlc <= watermark)
 }
 
-/// Whether `row` is obsolete, given the key's `record`. That applies to a counter cell that is based on an
-/// older register, to a sibling cell whose values newer cells have replaced or descend from, and to an
+/// Whether `row` is obsolete, given the key's `record`. Three kinds of row are obsolete: a counter cell that
+/// is based on an older register, a sibling cell that the key's other cells have made redundant, and an
 /// element that is deleted, trimmed or older than the register.
 ///
-/// It is safe to remove a counter or sibling cell although its actor may write it again: that next row gets a
-/// version above any GC watermark, and is derived from the cells that superseded this one.
+/// It is safe to remove a counter or sibling cell even though its actor may write it again: that next row
+/// gets a version above any GC watermark, and is derived from the cells that superseded this one.
 fn is_obsolete(row: &Row<'_>, record: &Record) -> bool {
     match (row.cell, row.body) {
         (Cell::Counter { .. }, Body::Counter { base, .. }) => base < record.base(),

@@ -31,11 +31,12 @@ impl Store {
     }
 
     /// Salvages a [corrupt](Store::corruption_stats) store by replacing its files with a copy of all readable
-    /// data. Reads and writes continue, except for a final pause about as long as opening the store. Returns
-    /// the slots that lost rows. Blocks the calling thread.
+    /// data. Reads and writes continue, except for a final pause that takes about as long as opening the
+    /// store. Returns the slots that lost rows. Blocks the calling thread.
     ///
     /// If other replicas have the data (`has_replicas`), reads of those slots then fail, as after
-    /// [`Store::mark_incomplete`]. Otherwise the loss is permanent, and older versions may reappear.
+    /// [`Store::mark_incomplete`]. Otherwise the loss is permanent, and older versions of the lost rows may
+    /// reappear.
     ///
     /// # Errors
     /// [`StorageError::Full`] if there is no space for a second copy of all rows, [`StorageError::Corrupt`]
@@ -49,7 +50,7 @@ impl Store {
                 .for_each(|run| lost.union_with(&SlotSet::of(&[run])));
             let incomplete = if has_replicas { lost.clone() } else { SlotSet::default() };
             let _exclusive = self.salvage_lock.write();
-            // Where the copy lacks a lost row, an older row may become visible again, which changes the
+            // Where the copy lacks a lost row, an older row may become visible again, which changes the key
             // counts.
             self.invalidate_key_counts();
             self.write_incomplete(&incomplete, &SlotSet::all(), replace)
@@ -65,16 +66,16 @@ impl Store {
         self.sync()
     }
 
-    /// Calls `write` to persist that `slots` are incomplete, and that the Merkle trees of `stale` must be
-    /// rehashed.
+    /// Calls `write` to persist that `slots` are incomplete, and that the Merkle trees of the slots in
+    /// `stale` must be rehashed.
     fn write_incomplete(
         &self,
         slots: &SlotSet,
         stale: &SlotSet,
         write: impl FnOnce(&mut Batch) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        // Keep `clear_marks` from running concurrently. Its caller listed the repair marks before this
-        // change, so it must not declare these slots complete.
+        // Keep `clear_marks` from running concurrently. A concurrent call would work from a list of repair
+        // marks that predates this change, and could wrongly declare these slots complete.
         let _removal = self.hints.begin_removal();
         let current = self.incomplete.all();
         let mut incomplete = SlotSet::clone(&current);
@@ -84,8 +85,8 @@ impl Store {
         for slot in slots.iter() {
             let current = self.engine.get(Family::Meta, hints::repair_mark_name(slot).as_bytes())?;
             let hlc = self.clock_mark();
-            // An anti-entropy session in progress clears the repair mark if it is unchanged. Give it a new
-            // value, so that another session is required.
+            // An anti-entropy session in progress clears the repair mark if the mark's timestamp is
+            // unchanged. Give the mark a new timestamp, so that only a later session can clear it.
             let is_unchanged = current.as_deref() == Some(&hlc.0.to_be_bytes()[..]);
             batch.mark_for_repair(slot, if is_unchanged { Hlc(hlc.0 + 1) } else { hlc });
         }
@@ -98,7 +99,8 @@ impl Store {
     }
 
     /// The local record of `key`, even if its slot is incomplete. For repair, which restores the missing
-    /// rows. May block on disk I/O. Returns `None` in the same case as [`Store::read_unless_large`].
+    /// rows. May block on disk I/O. Like [`Store::read_unless_large`], returns `None` for a large collection
+    /// that would have to be loaded from disk.
     pub fn read_for_repair(&self, key: KeyRef<'_>) -> Result<Option<Record>, StorageError> {
         if self.is_complete(key.slot()) {
             return self.read_unless_large(key, true);
@@ -127,7 +129,7 @@ mod tests {
     use crate::version::{UnixMillis, Version};
 
     #[test]
-    fn an_incomplete_slot_is_read_again_once_its_mark_is_cleared() {
+    fn an_incomplete_slot_becomes_readable_once_its_repair_mark_is_cleared() {
         let disk = MemoryDisk::new();
         let open = || {
             let options = StoreOptions { row_cache_bytes: 0, ..StoreOptions::new("") };

@@ -6,8 +6,8 @@
 //!
 //! - The row is the newest of its cell: a tombstone with the same version and expiry overwrites it, under the
 //!   same row key. Each replica does this independently and produces the same bytes.
-//! - The row holds siblings: the expired ones lose their values, and the row is otherwise unchanged. It gets
-//!   a new entry for the next sibling to expire.
+//! - The row holds siblings: the expired ones lose their values, and the row is otherwise unchanged. The row
+//!   gets a new index entry for the sibling that expires next.
 //! - The row is superseded or no longer exists: nothing else to do.
 //! - The row is already swept: nothing else to do. This can happen if another replica has sent its swept copy
 //!   of the row.
@@ -15,12 +15,13 @@
 //! An expired collection is not swept, because another replica may have extended its expiry. Its entry stays,
 //! and the key is reported in [`SweepStep::expired`]. The caller then asks the key's primary to delete it,
 //! and that deletion supersedes the row that holds the collection's expiry. An expired string is reported in
-//! the same way if some of its data is stored as elements (chunks or a HyperLogLog sketch).
+//! the same way if some of its data is stored as elements, which is the case for a HyperLogLog and for a
+//! string that was modified in place.
 //!
 //! A batch that writes an expiring value also writes its entry. So in whatever order commits and sweeps
 //! happen, every such value in the engine has an entry and will be swept. Readers cannot distinguish the
 //! tombstone from the expired value, and neither can digests, which cover only versions. Sweeps need not be
-//! durable: one that is lost in a crash is repeated.
+//! durable: if a crash undoes a sweep, the index entry is restored too, and the sweep is repeated.
 
 use std::collections::BTreeSet;
 
@@ -44,7 +45,7 @@ use crate::version::{UnixMillis, Version};
 /// The progress of a pass over the due entries of the expiry index. [`SweepPass::default`] begins a pass.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SweepPass {
-    /// The key of the last entry examined; initially empty.
+    /// The index key of the last entry examined; initially empty.
     after: Vec<u8>,
 }
 
@@ -53,7 +54,7 @@ pub struct SweepPass {
 pub struct SweepStep {
     /// Number of index entries that were due.
     pub due: usize,
-    /// Number of rows that became tombstones or had siblings swept.
+    /// Number of rows that became tombstones, or whose expired siblings lost their values.
     pub swept: usize,
     /// Total size of the freed values.
     pub bytes_freed: u64,
@@ -73,7 +74,7 @@ impl Store {
     /// calls must not overlap.
     ///
     /// `now` should lag the wall clock by the maximum clock skew, because a reader with a slow clock
-    /// considers the value unexpired for that long, and must still be able to read it.
+    /// still considers a value live for that long after its expiry time, and must be able to read it.
     pub fn sweep(&self, pass: SweepPass, now: UnixMillis, limit: usize) -> Result<SweepStep, StorageError> {
         self.check_poison()?;
         let (due, after) = expiry::due_entries(self.engine.as_ref(), pass.after, now, limit)?;
@@ -115,7 +116,8 @@ impl Store {
         swept.map(|_| step)
     }
 
-    /// Returns those of `collections` that still exist, and deletes the index entries of the others.
+    /// `collections` are the due index entries of collections. Returns the database and name of each
+    /// collection that still exists with that expiry, and deletes the remaining entries from the index.
     fn filter_existing(&self, collections: Vec<DueEntry>) -> Result<Vec<(u8, Vec<u8>)>, StorageError> {
         let (mut expired, mut batch) = (Vec::new(), Batch::default());
         for entry in collections {
@@ -138,7 +140,8 @@ impl Store {
 
     /// Registers the sweep of each entry of `due` with the row cache, and returns the entries for which that
     /// succeeded. The cache hashes keys into *groups*, and a sweep can *acquire* a group only while no other
-    /// write to it is in flight. This ensures that no rows of the swept keys are being removed concurrently.
+    /// write to a key of that group is in flight. This ensures that no rows of the swept keys are being
+    /// removed concurrently.
     fn begin_sweeping<'a>(&self, due: &'a [DueEntry]) -> Vec<&'a DueEntry> {
         let mut held_groups = BTreeSet::new();
         let try_acquire = |due: &&DueEntry| {
@@ -259,12 +262,13 @@ struct SweptRow {
     freed: u64,
     /// Whether the row was a string that also has elements.
     has_elements: bool,
-    /// The change in the time at which the key ceases to exist, for the key counts. It applies only if the
-    /// swept row is the key's newest.
+    /// The key's state (whether it exists, and until when) before and after the sweep, which is used to
+    /// update the key counts. It applies only if the swept row is the key's newest.
     transition: ExpiryTransition,
 }
 
-/// Adds the sibling row `row` to `batch`, without the values that have expired at `now`.
+/// Adds the sibling row `row` to `batch`, without the values that have expired at `now`. Returns the number
+/// of bytes freed, or `None` if there was nothing to sweep.
 fn sweep_siblings(
     row: &Row<'_>,
     base: Version,

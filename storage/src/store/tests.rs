@@ -1,5 +1,5 @@
-//! Tests, on a simulated disk, of poisoning (after an I/O error, the store rejects all writes), durability,
-//! flush versions, and the clock mark (the persisted upper bound on all row timestamps).
+//! Tests of the store on a simulated disk. They cover poisoning (after an I/O error, the store rejects all
+//! writes), durability, flush versions, and the clock mark (the persisted upper bound on all row timestamps).
 
 use std::sync::{Arc, mpsc};
 use std::thread;
@@ -67,7 +67,7 @@ fn failed_fsync_of_a_commit_poisons_the_store() {
 /// A regression test for a bug that the simulation found (seed 2489, three nodes). A node's *own cells* are
 /// the counter and sibling cells that only it writes.
 #[test]
-fn a_node_may_not_write_its_own_cells_until_its_rejected_row_is_stored() {
+fn a_node_may_not_write_its_own_cells_until_a_row_rejected_by_a_full_disk_is_stored() {
     let disk = MemoryDisk::new();
     let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
     let body = Body::Counter { base: Version::ZERO, sum: 5 };
@@ -81,8 +81,8 @@ fn a_node_may_not_write_its_own_cells_until_its_rejected_row_is_stored() {
     assert!(store.accepts_own_cells());
 }
 
-/// Reads do not see a rejected row, and the row cache does not keep treating it as in flight. Writes resume
-/// without reopening the store.
+/// Reads do not see a rejected row, and the row cache no longer counts that row as a write in progress.
+/// Writes resume without reopening the store.
 #[test]
 fn a_full_disk_rejects_writes_until_space_is_free() {
     let disk = MemoryDisk::new();
@@ -190,7 +190,8 @@ fn commits_do_not_wait_for_the_disk_io_of_other_operations() {
         thread::spawn({
             let store = Arc::clone(&store);
             move || {
-                // This commit raises the clock mark, and carries a hint and a repair mark.
+                // This commit raises the clock mark, and carries a hint and a repair mark (a request for
+                // anti-entropy in the key's slot).
                 let mut batch = store.batch();
                 batch.push(&row(b"a", 1 << 40, Body::Value(b"v")));
                 store.hint(&mut batch, 7, KeyRef::new(0, b"a"), Version { hlc: Hlc(1 << 40), node: 1 });
@@ -287,8 +288,10 @@ fn repair_rows_with_a_long_key_are_committed_in_bounded_batches() {
     assert_eq!(store.read(key).unwrap().elements().unwrap().len(crate::ElementKind::List), 70);
 }
 
+/// A string that is modified in place is stored as fixed-size elements called *chunks*. This string is
+/// *sparse*: only its last chunk is stored, and a read fills the gap before that chunk with zeros.
 #[test]
-fn the_cache_does_not_keep_the_full_copy_of_a_sparse_string_that_a_reader_builds() {
+fn a_sparse_string_is_assembled_for_each_read_and_the_result_is_not_cached() {
     let store = Store::open_memory(&MemoryDisk::new(), &StoreOptions::new("")).unwrap();
     let cell = Cell::Element { id: crate::ElementId::chunk(1_000) };
     let chunk = Row { cell, ..row(b"k", 1, Body::Value(b"\0x")) };
@@ -301,7 +304,7 @@ fn the_cache_does_not_keep_the_full_copy_of_a_sparse_string_that_a_reader_builds
 }
 
 #[test]
-fn a_quick_restart_waits_until_the_clock_mark_is_no_longer_ahead() {
+fn the_startup_delay_lasts_until_the_wall_clock_reaches_the_clock_mark() {
     let store = Store::in_memory();
     assert!(store.startup_delay(UnixMillis(1_000)).is_zero());
     store.persist_clock(Hlc::from_millis(1_000)).unwrap();

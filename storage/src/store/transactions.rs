@@ -1,7 +1,8 @@
 //! The transaction log: the state of unfinished transactions that must survive a restart.
 //!
-//! The store treats keys and values as opaque. They are written by [`crate::Batch::put_transaction_entry`],
-//! atomically with the rows of the same batch, and read only at startup.
+//! The store treats the keys and values of the log's entries as opaque. Entries are written by
+//! [`crate::Batch::put_transaction_entry`], atomically with the rows of the same batch, and read only at
+//! startup.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +32,7 @@ mod tests {
     use crate::{MemoryDisk, StoreOptions};
 
     #[test]
-    fn the_log_survives_a_restart_without_its_deleted_entries() {
+    fn log_entries_survive_a_restart_unless_they_were_deleted() {
         let disk = MemoryDisk::new();
         let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
         let mut batch = store.batch();

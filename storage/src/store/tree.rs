@@ -21,13 +21,13 @@ use crate::tree::marks::{SEGMENTS_PER_SLOT, SegmentMask, decode_mark, slot_and_b
 use crate::tree::{KeyStates, PrefixRange, RangeDigest, RecordPage, TreeStats, put_stale};
 use crate::visibility::Visibility;
 
-/// Approximate number of segments hashed per step. Each step waits for the commits in flight (see
+/// Hashing proceeds in *steps* of about this many segments. Each step waits for the commits in flight (see
 /// [`crate::tree::marks`]) and writes one batch.
 const STEP_SEGMENTS_MAX: usize = 1_024;
 /// Approximate number of keys hashed per step, so that other digest requests do not wait long.
 const STEP_KEYS_MAX: u64 = 100_000;
-/// Maximum number of attempts at a step, which is repeated if a flush version or GC watermark advances during
-/// it.
+/// Maximum number of times that one digest request rehashes the dirty segments. It may need several attempts,
+/// because the result of a step is discarded if a flush version or GC watermark advances during that step.
 const STEP_ATTEMPTS_MAX: usize = 3;
 
 /// The result of one hashing step, before it is stored.
@@ -43,8 +43,8 @@ struct HashedSegments {
 
 impl Store {
     /// The Merkle digest of each of `ranges`, after rehashing their dirty segments. May block on disk I/O.
-    /// Takes time proportional to the dirty data, plus the keys of any leaf that a range boundary cuts
-    /// through.
+    /// It must scan the keys of the dirty segments, and the keys of any leaf that lies only partly in a
+    /// range.
     pub fn range_digests(&self, ranges: &[PrefixRange]) -> Result<Vec<RangeDigest>, StorageError> {
         let _salvage_guard = self.salvage_lock.read();
         let _exclusive = self.tree.hashing_lock.lock();
@@ -60,16 +60,17 @@ impl Store {
         ranges.iter().map(|range| self.digest_of(*range)).collect()
     }
 
-    /// A page of the states of the keys of `range`, in ring order. Once `keys_max` keys were scanned, the
-    /// page ends at the next change of prefix, so it covers at least one prefix. May block on disk I/O.
+    /// A page of *key states* (the per-key summaries that anti-entropy compares) for `range`, in ring order.
+    /// Once `keys_max` keys have been scanned, the page ends before the next key with a different prefix, so
+    /// it covers at least one prefix. May block on disk I/O.
     pub fn key_states(&self, range: PrefixRange, keys_max: usize) -> Result<KeyStates, StorageError> {
         let _salvage_guard = self.salvage_lock.read();
         hashing::states(self.engine.as_ref(), &self.visibility(), range, keys_max)
     }
 
     /// The records of the keys of `range` whose [`hash64`](crate::KeyRef::hash64) is in `hashes`, which must
-    /// be sorted. Returns one page: once its keys and records take `bytes_max` bytes, the page ends at the
-    /// next change of prefix, so it covers at least one prefix. May block on disk I/O.
+    /// be sorted. Returns one page: once its keys and records take `bytes_max` bytes, the page ends before
+    /// the next key with a different prefix, so it covers at least one prefix. May block on disk I/O.
     pub fn records_of(
         &self,
         range: PrefixRange,
@@ -80,9 +81,10 @@ impl Store {
         hashing::records(self.engine.as_ref(), &self.visibility(), range, hashes, bytes_max)
     }
 
-    /// Rehashes up to `segments` dirty segments, rounded up to the end of a slot, continuing around the ring
-    /// from the previous call. Returns the number of segments that are still dirty. May block on disk I/O.
-    /// For tests, benchmarks and maintenance: a node otherwise hashes [on demand](Store::range_digests).
+    /// Rehashes about `segments` dirty segments. It always finishes a slot that it has begun, and the next
+    /// call continues with the following slot on the ring. Returns the number of segments that are still
+    /// dirty. May block on disk I/O. For tests, benchmarks and maintenance: a node otherwise hashes [on
+    /// demand](Store::range_digests).
     pub fn refresh_tree(&self, segments: usize) -> Result<usize, StorageError> {
         let mut remaining = segments;
         while remaining > 0 {
@@ -124,8 +126,8 @@ impl Store {
         dirty.into_iter().collect()
     }
 
-    /// The dirty segments of `slot` among `requested`. Returns all segments of a stale slot, because only a
-    /// full rehash clears that state.
+    /// The dirty segments of `slot` among `requested`. Returns all segments of a stale slot, because a slot
+    /// remains stale until all of it is rehashed at once.
     fn dirty_in(&self, slot: Slot, stale: &SlotSet, requested: SegmentMask) -> SegmentMask {
         if stale.contains(slot) { SegmentMask::MAX } else { self.tree.marks.dirty_mask(slot) & requested }
     }
@@ -300,7 +302,8 @@ impl Store {
     }
 
     /// Adds to `batch` the deletion of those dirty marks of `segments` that were written by commits of
-    /// `ended_generation` or earlier.
+    /// `ended_generation` or of an earlier generation. [`crate::tree::marks`] explains how commits are
+    /// grouped into generations.
     fn delete_marks(
         &self,
         segments: &[(Slot, SegmentMask)],

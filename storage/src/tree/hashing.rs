@@ -1,4 +1,5 @@
-//! Computes Merkle digests and key states from the rows of a range.
+//! Computes Merkle digests and [key states](KeyState) from the rows of a range. A key has no state, and is
+//! omitted from digests, if a flush version or GC watermark hides all of its rows.
 
 use crate::engine::Engine;
 use crate::error::StorageError;
@@ -10,12 +11,12 @@ use crate::version::UnixMillis;
 use crate::visibility::Visibility;
 
 /// Anti-entropy treats a collection as large, and sends only the elements that differ, if its elements take
-/// more bytes than this. It does the same if their number exceeds the store's threshold for large
+/// more bytes than this. It does the same if the number of elements exceeds the store's threshold for large
 /// collections.
 const LARGE_BYTES: usize = 64 << 10;
 
 impl Visibility {
-    /// The state of `key`; `None` if it is equivalent to an absent key.
+    /// The state of `key`; `None` if the key has no visible rows.
     fn state(&self, key: KeyRef<'_>, record: Record, has_many_elements: bool) -> Option<KeyState> {
         let record = self.apply_gc_watermark(key.slot(), record);
         let flush_version = self.flush_version(key.db);
@@ -28,7 +29,7 @@ impl Visibility {
 }
 
 /// Calls `visit` with the position prefix (the top 32 bits of the ring position) and the Merkle hash of each
-/// key of `range`, in ring order. Skips keys that are equivalent to an absent key.
+/// key of `range`, in ring order. Skips keys that have no visible rows.
 pub(crate) fn for_each_hash(
     engine: &dyn Engine,
     visibility: &Visibility,
@@ -57,8 +58,8 @@ pub(crate) fn digest_of(
     Ok(total)
 }
 
-/// One page of the key states of `range`. Once `keys_max` keys were scanned, including those without a state,
-/// the page ends at the next change of prefix.
+/// One page of the key states of `range`. Once `keys_max` keys have been scanned, including those without a
+/// state, the page ends before the next key with a different position prefix.
 pub(crate) fn states(
     engine: &dyn Engine,
     visibility: &Visibility,
@@ -78,8 +79,9 @@ pub(crate) fn states(
     Ok(KeyStates { states, next })
 }
 
-/// One page of the records of the keys of `range` whose hash is in the sorted `hashes`. Once its keys and
-/// records take `bytes_max` bytes, the page ends at the next change of prefix.
+/// One page of the records of those keys in `range` whose hash is in `hashes`, which must be sorted. Once the
+/// keys and records on the page take `bytes_max` bytes, the page ends before the next key with a different
+/// position prefix.
 pub(crate) fn records(
     engine: &dyn Engine,
     visibility: &Visibility,

@@ -4,10 +4,11 @@
 //! root     0 | slot u16 BE  =  depth u8 | keys varint | sum u64 LE | bytes of the leaves varint
 //! leaves   1 | slot u16 BE  =  2^depth × { keys varint | [sum u64 LE, if there are keys] }      unless depth is 0
 //! ```
-//! A key's *prefix* is the top 32 bits of its ring position, and the 2^depth leaves divide the slot's range
-//! of prefixes evenly. The depth adapts to the number of keys, so that a leaf averages at most
-//! [`LEAF_KEYS_MAX`] keys. A slot with few keys has a single leaf, which is stored in its root. Root and
-//! leaves are written together and must agree; if they do not, the slot is rehashed.
+//! These entries are stored in the column family `tree`. In each line, the key is to the left of `=` and the
+//! value to the right. The *prefix* of a Redis key is the top 32 bits of its ring position, and the 2^depth
+//! leaves divide the slot's range of prefixes evenly. The depth adapts to the number of keys, so that a leaf
+//! averages at most [`LEAF_KEYS_MAX`] keys. A slot with few keys has a single leaf, which is stored in its
+//! root. The root and the leaves are written together and must agree; if they do not, the slot is rehashed.
 
 use crate::encode::{put_varint, take_varint};
 use crate::error::StorageError;
@@ -33,6 +34,7 @@ const KEY_BYTES: u64 = 3;
 pub(crate) struct Root {
     pub(crate) digest: RangeDigest,
     pub(crate) depth: u8,
+    /// Size of the slot's encoded leaves.
     leaves_bytes: u32,
 }
 
@@ -44,17 +46,17 @@ pub(crate) struct Leaves {
     digests: Vec<RangeDigest>,
 }
 
-/// The key of a slot's root in the tree family.
+/// The key of a slot's root in the column family `tree`.
 pub(crate) fn root_key(slot: Slot) -> [u8; 3] {
     key(KIND_ROOT, slot)
 }
 
-/// The key of a slot's leaves in the tree family.
+/// The key of a slot's leaves in the column family `tree`.
 pub(crate) fn leaves_key(slot: Slot) -> [u8; 3] {
     key(KIND_LEAVES, slot)
 }
 
-/// The exclusive upper bound of the root keys in the tree family.
+/// The exclusive upper bound of the root keys in the column family `tree`.
 pub(crate) const ROOTS_END: &[u8] = &[KIND_ROOT + 1];
 
 fn key(kind: u8, slot: Slot) -> [u8; 3] {
@@ -62,7 +64,7 @@ fn key(kind: u8, slot: Slot) -> [u8; 3] {
     [kind, high, low]
 }
 
-/// The slot of a root's key; `None` for any other key.
+/// The slot whose root is stored under `key`; `None` if `key` is not the key of a root.
 pub(crate) fn slot_of_root(key: &[u8]) -> Option<Slot> {
     match key {
         [KIND_ROOT, high, low] => {
@@ -73,7 +75,7 @@ pub(crate) fn slot_of_root(key: &[u8]) -> Option<Slot> {
 }
 
 impl Root {
-    /// Size of the slot's entries in the tree family.
+    /// Size of the slot's entries in the column family `tree`.
     pub(crate) fn bytes(&self) -> u64 {
         if self.digest.keys == 0 {
             return 0;
@@ -84,6 +86,7 @@ impl Root {
         KEY_BYTES + encoded.len() as u64 + leaves
     }
 
+    /// Number of leaves in the slot's tree.
     pub(crate) fn leaves(&self) -> u64 {
         if self.digest.keys == 0 { 0 } else { 1 << self.depth }
     }

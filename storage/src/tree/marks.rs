@@ -1,20 +1,22 @@
-//! Dirty marks: a durable record of the ring segments with rows that the Merkle trees do not reflect yet.
+//! Dirty marks: durable notes that identify the segments of the ring whose changes the Merkle trees do not
+//! reflect yet.
 //!
 //! ```text
 //! mark   segment u32 BE | generation u64 BE      in the dirty family; empty value; written without a read
 //! ```
-//! A *segment* is a sixteenth of a slot. For each segment that a commit changes, it adds a mark to the same
-//! batch as the rows, so a row and its mark survive a crash together. To keep commits cheap, it skips
-//! segments that an in-memory bitmap shows as already marked. A bit is set only after the batch with the mark
-//! has been written. So if a commit skips a mark because the bit is set, its rows come after that mark in the
-//! write-ahead log, and no crash can preserve the rows but lose the mark.
+//! A *segment* is a sixteenth of a slot. A commit adds a mark for each segment that it changes. The marks are
+//! in the same batch as the rows, so a row and its mark survive a crash together. To save work, a commit
+//! skips segments that an in-memory bitmap shows as already marked. A bit is set only after the batch with
+//! the mark has been written. So if a commit skips a mark because the bit is set, its rows come after that
+//! mark in the write-ahead log, and no crash can preserve the rows but lose the mark.
 //!
 //! Rehashing must not delete the mark of a row that it has not seen. Commits therefore belong to numbered
 //! *generations*. At most two generations are active at a time, so their state is kept in pairs: one entry
 //! for the even number and one for the odd number. [`DirtyMarks::take`] starts a new generation, whose bitmap
-//! omits the segments to be rehashed, and waits for the commits of the previous one. Their rows are then
-//! readable, and later commits mark those segments again under the new generation number. The batch that
-//! stores the new digests deletes the marks of those segments up to the ended generation.
+//! omits the segments to be rehashed, and waits for the commits of the previous generation. The rows of those
+//! commits are then readable, and later commits mark those segments again under the new generation number.
+//! The batch that stores the new digests deletes the marks that the ended generation and earlier ones wrote
+//! for those segments.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -53,9 +55,10 @@ fn mask_of(bitmap: &Bitmap, slot: Slot) -> SegmentMask {
 /// The dirty segments, and the in-flight commits that may mark more.
 pub(crate) struct DirtyMarks {
     generation: AtomicU64,
-    /// Number of in-flight commits, by the parity of their generation.
+    /// Number of in-flight commits of the even-numbered generation, and of the odd-numbered one.
     in_flight: [AtomicU64; 2],
-    /// The dirty segments as seen by commits, by the parity of their generation.
+    /// The dirty segments as seen by the commits of the even-numbered generation, and of the odd-numbered
+    /// one.
     marked: [Bitmap; 2],
     /// Whether a thread is waiting on `drained` for the commits of an ended generation.
     is_awaited: AtomicBool,
@@ -126,8 +129,8 @@ impl DirtyMarks {
     }
 
     /// Ends the current generation, and removes `segments`, which must be sorted by slot, from the dirty set.
-    /// Waits for all commits of that generation, and returns its number. The caller must hold the hashing
-    /// lock.
+    /// Waits for all commits of that generation, and returns its number. The caller must hold
+    /// `MerkleTrees::hashing_lock`.
     pub(crate) fn take(&self, segments: &[(Slot, SegmentMask)]) -> u64 {
         let ended = self.end_generation(segments);
         self.await_commits_of(ended);
@@ -172,8 +175,9 @@ impl DirtyMarks {
         });
     }
 
-    /// Calls `visit` with each word of the next generation's bitmap, and with the corresponding word of the
-    /// bitmap of generation `ended`, in which the bits of `segments` are cleared.
+    /// Calls `visit` for each word of the next generation's bitmap. The second argument holds the bits that
+    /// remain dirty: the corresponding word in the bitmap of generation `ended`, without the bits of
+    /// `segments`.
     fn for_each_remaining(
         &self,
         ended: u64,

@@ -14,7 +14,8 @@ use gyre_storage::{
     UnixMillis, Version,
 };
 
-/// Generates one test per engine for each of the named functions, which take a [`Disk`].
+/// Generates the tests of the *contract* that all engines must fulfill. Each of the named functions takes a
+/// [`Disk`], and is run on the in-memory engine and on RocksDB with each kind of memtable.
 #[allow(unused_macros, reason = "each test binary uses only some helpers")]
 macro_rules! contract {
     ($($test:ident),* $(,)?) => {
@@ -57,8 +58,8 @@ impl Disk {
     }
 
     /// Simulates a crash; call it after closing every store on the disk. On an in-memory disk, this is a
-    /// power failure that only the first `surviving` unsynced batches survive. On RocksDB it does nothing, so
-    /// all writes survive, as they do when only the process is killed.
+    /// power failure: the first `surviving` unsynced batches are kept, and the rest are lost. On RocksDB it
+    /// does nothing, so all writes survive, as they do when only the process is killed.
     pub(crate) fn crash(&self, surviving: usize) {
         match self {
             Disk::Memory(disk) => disk.crash(surviving),
@@ -143,8 +144,9 @@ pub(crate) fn siblings<'a>(
     Row { cell: Cell::Siblings { actor }, body, ..set(key, hlc, b"") }
 }
 
-/// Stores all of `rows`. Uses one batch, except that it starts a new one between two consecutive register
-/// rows of the same key, because a batch would keep only the newer of the two.
+/// Stores all of `rows`. The rows normally share one batch. But if two consecutive rows are register rows of
+/// the same key, the second one starts a new batch, because a single batch would keep only the newer of the
+/// two.
 pub(crate) fn commit(store: &Store, rows: &[Row<'_>]) {
     let can_share_batch = |row: &Row<'_>, next: &Row<'_>| {
         (row.key, row.cell, next.cell) != (next.key, Cell::Register, Cell::Register)
@@ -175,7 +177,8 @@ pub(crate) fn live_keys(store: &Store, db: u8, now: UnixMillis) -> u64 {
     counts.get(usize::from(db)).map_or(0, |count| count.keys)
 }
 
-/// A new store with the same records, whose Merkle trees are computed from scratch.
+/// Copies the records of `store` into a new store, so that the Merkle trees of the copy are computed from
+/// scratch.
 pub(crate) fn recomputed(store: &Store) -> Store {
     let fresh = Store::in_memory();
     let flush_versions: Vec<Version> = (0..=u8::MAX).map(|db| store.flush_version(db)).collect();

@@ -13,7 +13,7 @@ const NOW: UnixMillis = UnixMillis(1_000);
 
 contract!(
     newest_row_wins_in_whatever_order_rows_arrive,
-    rows_survive_reopening_without_the_cache,
+    rows_are_readable_after_reopening_with_the_cache_disabled,
     keys_that_are_prefixes_of_each_other_do_not_collide,
     databases_are_isolated,
     counter_cells_merge_with_the_register,
@@ -23,7 +23,7 @@ contract!(
     a_paged_scan_returns_every_key_once,
     scan_pages_end_at_prefix_boundaries_and_make_progress,
     scan_is_bounded_by_bytes,
-    scan_without_values_keeps_versions_and_counters,
+    a_scan_without_values_still_returns_versions_and_counters,
     a_scan_of_a_slot_returns_only_its_keys,
     key_counts_exclude_deleted_and_expired_keys,
     flushed_rows_are_hidden_and_then_dropped_by_compaction,
@@ -32,7 +32,7 @@ contract!(
     metadata_records_are_separate_from_rows,
     empty_and_large_values_round_trip,
     empty_and_binary_keys_round_trip,
-    a_second_open_is_rejected_or_sees_the_same_data,
+    opening_a_store_twice_fails_on_rocksdb_and_shares_the_data_in_memory,
 );
 
 fn value(store: &Store, key: &[u8]) -> Option<Vec<u8>> {
@@ -67,7 +67,7 @@ fn newest_row_wins_in_whatever_order_rows_arrive(disk: &Disk) {
     assert!(read(&store, b"other").is_absent());
 }
 
-fn rows_survive_reopening_without_the_cache(disk: &Disk) {
+fn rows_are_readable_after_reopening_with_the_cache_disabled(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[set(b"a", 5, b"one"), set(b"b", 6, b"two")]);
     commit(&store, &[set(b"a", 4, b"late")]);
@@ -147,7 +147,7 @@ fn sibling_cells_merge_and_are_superseded_by_a_newer_register(disk: &Disk) {
         assert_eq!(sibling_values(&read(&store, key)), ["one", "plain"], "the plain value is not superseded");
         commit(&store, &[siblings(key, 2, 7, base, &[(PLAIN, 5)], &[(7, b"two")])]);
         assert_eq!(sibling_values(&read(&store, key)), ["two", "one"]);
-        assert_eq!(value(&store, key).as_deref(), Some(&b"two"[..]), "a plain read shows the newest");
+        assert_eq!(value(&store, key).as_deref(), Some(&b"two"[..]), "`GET` sees the newest sibling");
         assert_eq!(read(&store, key).sibling_cells().count(), 2);
         commit(&store, &[siblings(key, 1, 8, base, &[(PLAIN, 5), (1, 6), (2, 7)], &[(8, b"both")])]);
         assert_eq!(sibling_values(&read(&store, key)), ["both"]);
@@ -238,7 +238,7 @@ fn scan_is_bounded_by_bytes(disk: &Disk) {
     assert!(page.next.is_some());
 }
 
-fn scan_without_values_keeps_versions_and_counters(disk: &Disk) {
+fn a_scan_without_values_still_returns_versions_and_counters(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[set(b"a", 5, b"value"), expiring(b"b", 6, b"value", 7)]);
     commit(&store, &[set(b"n", 5, b"10"), counter(b"n", 1, 6, version(5, 1), 3)]);
@@ -295,7 +295,7 @@ fn flushed_rows_are_hidden_and_then_dropped_by_compaction(disk: &Disk) {
     check(&store);
     store.compact().unwrap();
     check(&store);
-    assert_eq!(store.stats().engine.rows_estimated, 2, "two of the four rows were flushed");
+    assert_eq!(store.stats().engine.rows_estimated, 2, "compaction dropped the two flushed rows");
     commit(&store, &[set(b"old", 6, b"late")]);
     check(&store);
 }
@@ -368,7 +368,7 @@ fn empty_and_binary_keys_round_trip(disk: &Disk) {
     assert_eq!(all_keys(&store, 2).len(), 6);
 }
 
-fn a_second_open_is_rejected_or_sees_the_same_data(disk: &Disk) {
+fn opening_a_store_twice_fails_on_rocksdb_and_shares_the_data_in_memory(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[set(b"k", 1, b"v")]);
     match (disk, disk.try_open()) {

@@ -1,6 +1,6 @@
-//! Format compatibility tests against a data directory written when this on-disk format was introduced. A
-//! later version of Gyre must either read that directory (the *fixture*), or use another format number and
-//! reject the directory.
+//! Format compatibility tests against a data directory that was written when the current on-disk format was
+//! introduced. A later version of Gyre must either read that directory (the *fixture*), or use another format
+//! number and reject the directory.
 //!
 //! To regenerate the fixture (only for a new format): `GYRE_FIXTURE_OUT=DIR cargo test -p gyre-storage
 //! --release --features rocksdb --test store this_program_writes`.
@@ -17,8 +17,8 @@ fn fixture() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/fixtures/format-{FORMAT}"))
 }
 
-/// An encoded patch (a list of element writes) that adds the member `a` to a set. The 16 bytes of text are an
-/// arbitrary element ID.
+/// An encoded patch (a list of element writes) that adds the member `a` to a set. The text `sixteen bytes at`
+/// serves as an arbitrary 16-byte element ID.
 const ADD_MEMBER_PATCH: &[u8] = b"\x02sixteen bytes at\x03\x01a";
 
 /// The rows that the fixture holds in SST files. Do not edit their keys or values: they are stored in the
@@ -101,6 +101,8 @@ fn copy_of_fixture() -> tempfile::TempDir {
     dir
 }
 
+/// Checks that `stale_slots` slots need a full rehash when the store is opened, and that the Merkle digests
+/// then match those computed from scratch.
 fn check_trees(dir: &Path, stale_slots: u64) {
     let store = Store::open(&options(dir)).unwrap();
     assert_eq!(store.tree_stats().stale_slots, stale_slots);
@@ -114,7 +116,7 @@ fn a_directory_in_the_current_format_is_readable() {
     let dir = copy_of_fixture();
     check(dir.path());
     // Six slots had keys when the flush version was raised, so their Merkle trees are stale (they need a full
-    // rehash). The first check rehashes them, so the second finds none.
+    // rehash). The first call of `check_trees` rehashes them, so the second call finds no stale slots.
     check_trees(dir.path(), 6);
     check_trees(dir.path(), 0);
 }

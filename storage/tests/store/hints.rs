@@ -1,8 +1,9 @@
 //! Tests of hint storage, of repair marks, and of deleting the rows that a node holds as a fallback.
 //!
 //! The store keeps a set of hints for each *target*, the node that missed the writes. A hint is committed
-//! together with its row, and is deleted after delivery only if it has not been rewritten since. If a hint
-//! cannot be kept, its slot gets a *repair mark*, which requests anti-entropy for the slot.
+//! together with its row, and is deleted after delivery only if no further missed write has updated it in the
+//! meantime. If a hint cannot be kept, its slot gets a *repair mark*, which requests anti-entropy for the
+//! slot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,15 +17,15 @@ use proptest::prelude::*;
 
 contract!(
     each_key_has_one_hint_with_the_last_missed_timestamp,
-    hint_pages_list_one_target_in_ring_order,
+    hint_pages_list_the_hints_of_one_target_in_ring_order,
     only_an_unchanged_hint_is_removed,
     a_batch_with_only_a_hint_is_committed,
     hints_survive_reopening_with_their_statistics,
-    over_the_size_limit_a_hint_becomes_a_repair_mark_and_the_row_is_stored,
+    a_hint_that_exceeds_the_size_limit_becomes_a_repair_mark_and_its_row_is_stored,
     a_closed_target_gets_repair_marks_instead_of_hints,
     a_repair_mark_is_cleared_only_if_unchanged_since_it_was_listed,
     old_hints_expire_in_bounded_steps_and_leave_repair_marks,
-    deleting_fallback_rows_removes_all_covered_rows_and_no_newer_ones,
+    deleting_fallback_rows_removes_the_delivered_and_older_rows_but_no_newer_ones,
     fallback_rows_are_not_deleted_while_the_key_has_a_hint,
     deleted_fallback_rows_disappear_from_the_cache_scans_and_the_expiry_index,
     hints_with_edge_case_keys_and_targets_round_trip,
@@ -73,7 +74,7 @@ fn each_key_has_one_hint_with_the_last_missed_timestamp(disk: &Disk) {
     assert_eq!(store.hint_counts().bytes, bytes + stats(&store, 8).1);
 }
 
-fn hint_pages_list_one_target_in_ring_order(disk: &Disk) {
+fn hint_pages_list_the_hints_of_one_target_in_ring_order(disk: &Disk) {
     let store = disk.open();
     for n in 0..50u64 {
         write(&store, &set(format!("key-{n}").as_bytes(), n + 1, b"v"), &[n % 2, 2]);
@@ -101,8 +102,9 @@ fn only_an_unchanged_hint_is_removed(disk: &Disk) {
     assert_eq!(store.drop_hints(7, &listed).unwrap(), 1);
     assert_eq!(all_hints(&store, 7)[0].missed, Hlc(3));
     assert_eq!(store.drop_hints(7, &listed).unwrap(), 0);
-    // Each of these writes rewrites the hint, so that the hint listed before it is no longer removed: another
-    // node's row with the same timestamp, an older row that arrives late, and that older row once more.
+    // Three more rows are written: another node's row with the same timestamp, an older row that arrives
+    // late, and that older row once more. Each write updates the hint, so `drop_hints` must not remove the
+    // hint if it is given a list from before that write.
     for late in [Row { version: version(3, 2), ..set(b"a", 3, b"w") }, set(b"a", 1, b"v"), set(b"a", 1, b"v")]
     {
         let listed = all_hints(&store, 7);
@@ -138,7 +140,7 @@ fn hints_survive_reopening_with_their_statistics(disk: &Disk) {
     assert!(all_hints(&disk.open(), 7).is_empty());
 }
 
-fn over_the_size_limit_a_hint_becomes_a_repair_mark_and_the_row_is_stored(disk: &Disk) {
+fn a_hint_that_exceeds_the_size_limit_becomes_a_repair_mark_and_its_row_is_stored(disk: &Disk) {
     let store = disk.open_with(|options| options.hint_bytes_max = 1).unwrap();
     write(&store, &set(b"a", 1, b"v"), &[7]);
     write(&store, &set(b"b", 2, b"v"), &[7, 8]);
@@ -157,6 +159,7 @@ fn over_the_size_limit_a_hint_becomes_a_repair_mark_and_the_row_is_stored(disk: 
     );
 }
 
+/// A target is *closed* once it has been down for so long that no more hints are stored for it.
 fn a_closed_target_gets_repair_marks_instead_of_hints(disk: &Disk) {
     let store = disk.open();
     store.close_hints(7, true);
@@ -210,7 +213,7 @@ fn old_hints_expire_in_bounded_steps_and_leave_repair_marks(disk: &Disk) {
     assert!(marked().len() > slots.len());
 }
 
-fn deleting_fallback_rows_removes_all_covered_rows_and_no_newer_ones(disk: &Disk) {
+fn deleting_fallback_rows_removes_the_delivered_and_older_rows_but_no_newer_ones(disk: &Disk) {
     for cache_bytes in [0, 8 << 20] {
         let store = disk.open_with(|options| options.row_cache_bytes = cache_bytes).unwrap();
         for hlc in 1..20 {
@@ -317,8 +320,9 @@ fn a_failed_hint_removal_poisons_the_store() {
     assert_eq!(stats(&store, 7).0, 1, "a hint whose removal failed is still counted");
 }
 
-/// Races writers that store hints against a replayer that delivers and deletes them. A row that the target
-/// has not received must keep its hint, so one more replay at the end must deliver all such rows.
+/// Races writers that store hints against a thread that *replays* the hints: it delivers their rows and then
+/// deletes the hints. A row that the target has not received must keep its hint, so one more replay at the
+/// end must deliver all such rows.
 fn check_concurrent_replay(store: &Store) {
     const KEYS: usize = 20;
     let names: Vec<Vec<u8>> = (0..KEYS).map(|n| format!("key-{n}").into_bytes()).collect();
@@ -452,7 +456,7 @@ fn check_against_model(disk: &Disk, script: &[Action]) {
                 for stat in store.hint_stats() {
                     let of_target = hints.iter().filter(|((target, _), _)| *target == stat.target);
                     let oldest = of_target.map(|(_, missed)| *missed).min();
-                    assert_eq!(Some(stat.oldest), oldest, "the oldest timestamp is exact after a pass");
+                    assert_eq!(Some(stat.oldest), oldest, "`oldest` is exact after an expiry pass");
                 }
             }
         }
@@ -477,7 +481,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn hints_follow_the_model(script in prop::collection::vec(any_action(), 1..60)) {
+    fn stored_hints_match_a_simple_model(script in prop::collection::vec(any_action(), 1..60)) {
         check_against_model(&Disk::memory(), &script);
     }
 }
@@ -487,7 +491,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(10))]
 
     #[test]
-    fn hints_follow_the_model_on_rocksdb(script in prop::collection::vec(any_action(), 1..60)) {
+    fn stored_hints_match_a_simple_model_on_rocksdb(script in prop::collection::vec(any_action(), 1..60)) {
         check_against_model(&Disk::rocks(), &script);
     }
 }

@@ -1,10 +1,10 @@
 //! A process killed with SIGKILL under load loses no acknowledged write.
 //!
-//! The test binary re-executes itself as the victim, which commits numbered rows and prints each number after
-//! its commit returns. When the parent reopens the store, it must find every commit whose number was printed,
-//! including numbers that it reads from the pipe only after the kill. The victim also hashes its Merkle trees
-//! continuously; after the kill, the trees must be correct once the ranges that are marked dirty have been
-//! rehashed.
+//! The test binary re-executes itself as a child process, the *victim*. The victim makes numbered commits,
+//! and prints the number of each commit after that commit has returned. When the parent reopens the store, it
+//! must find every commit whose number was printed, including numbers that it reads from the pipe only after
+//! the kill. The victim also hashes its Merkle trees continuously; after the kill, the trees must be correct
+//! once the ranges that are marked dirty have been rehashed.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -21,7 +21,7 @@ const ROWS_PER_COMMIT: u64 = 8;
 const COMMITS_MAX: u64 = 2_000_000;
 
 fn options(dir: &Path, fsync: FsyncPolicy) -> StoreOptions {
-    // Small memtables, so that the kill also hits flushes and compactions.
+    // Small memtables, so that a kill can also interrupt a memtable flush or a compaction.
     StoreOptions { fsync, memtable_bytes: 1 << 20, ..StoreOptions::new(dir) }
 }
 
@@ -57,7 +57,8 @@ fn commit_rows(store: &Store) {
     }
 }
 
-/// Kills a victim after about `commits` acknowledgments, and returns the number of the last one.
+/// Kills a victim after about `commits` acknowledgments, and returns the number of the last acknowledged
+/// commit.
 fn kill_after(dir: &Path, policy: &str, commits: u64) -> u64 {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["kill::victim", "--exact", "--nocapture", "--test-threads=1"])

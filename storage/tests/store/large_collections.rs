@@ -1,6 +1,6 @@
-//! Tests of large collections. If such a collection is not in the row cache, only [`Store::read`] waits for
-//! all of it to load, and the other reads return `None`. A read can instead request a *projection*: only the
-//! elements that it names.
+//! Tests of *large* collections: those with more elements than a configured threshold. If such a collection
+//! is not in the row cache, only [`Store::read`] waits for all of it to load, and the store's other read
+//! methods return `None`. A read can instead request a *projection*: only the elements that it names.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
@@ -16,11 +16,11 @@ const KEY: &[u8] = b"large";
 const LARGE_THRESHOLD: usize = 3;
 
 contract! {
-    a_large_collection_needs_a_projection_or_a_blocking_read,
-    a_projection_is_the_same_from_memory_and_from_disk,
+    an_uncached_large_collection_is_readable_only_by_a_projection_or_a_blocking_read,
+    a_projection_is_the_same_whether_it_is_read_from_the_cache_or_from_disk,
     a_continuously_written_collection_can_be_cached,
     a_projection_includes_a_long_string_that_hides_the_collection,
-    measuring_counts_elements_and_removes_those_of_deleted_collections,
+    measuring_the_data_size_includes_elements_and_removes_those_of_deleted_collections,
 }
 
 fn open(disk: &Disk) -> Store {
@@ -46,7 +46,7 @@ fn read_projection(store: &Store, ids: &[ElementId]) -> Record {
     store.read(KeyRef::new(0, KEY).with_projection(Projection::Elements(&bytes))).unwrap()
 }
 
-fn a_large_collection_needs_a_projection_or_a_blocking_read(disk: &Disk) {
+fn an_uncached_large_collection_is_readable_only_by_a_projection_or_a_blocking_read(disk: &Disk) {
     let (store, key) = (open(disk), KeyRef::new(0, KEY));
     let all: Vec<(ElementId, bool)> =
         (0..9).map(|number| (element_id(ElementKind::Set, number), true)).collect();
@@ -78,7 +78,7 @@ fn a_large_collection_needs_a_projection_or_a_blocking_read(disk: &Disk) {
     assert!(store.try_read(key).unwrap().is_some(), "the full read has cached the collection");
 }
 
-fn a_projection_is_the_same_from_memory_and_from_disk(disk: &Disk) {
+fn a_projection_is_the_same_whether_it_is_read_from_the_cache_or_from_disk(disk: &Disk) {
     let mut store = open(disk);
     let id_at = |kind, number: u64| element_id(kind, (number * 37 % 11) as u8);
     for number in 1..200 {
@@ -114,9 +114,9 @@ fn a_projection_is_the_same_from_memory_and_from_disk(disk: &Disk) {
     }
 }
 
-/// The two sides of a network partition wrote a string and a set to the same key, and the string hides the
-/// set. Every projection includes the whole string, so that repair can send the string to a replica that
-/// lacks it.
+/// During a network partition, one side wrote a string and the other side wrote a set to the same key.
+/// Clients see only the string, which is *long*: it has more than 1 MiB. Every projection includes the whole
+/// string, so that repair can send the string to a replica that lacks it.
 fn a_projection_includes_a_long_string_that_hides_the_collection(disk: &Disk) {
     let (store, value) = (open(disk), vec![b'x'; 3 << 20]);
     commit(&store, &[set(KEY, 1, &value)]);
@@ -166,7 +166,7 @@ fn a_continuously_written_collection_can_be_cached(disk: &Disk) {
     assert_eq!(open(disk).read(key).unwrap(), warm);
 }
 
-fn measuring_counts_elements_and_removes_those_of_deleted_collections(disk: &Disk) {
+fn measuring_the_data_size_includes_elements_and_removes_those_of_deleted_collections(disk: &Disk) {
     let store = open(disk);
     let request = MeasureRequest {
         from: 0,

@@ -1,6 +1,6 @@
 //! Applying (committing) rows to a store is commutative, associative and idempotent. These tests check those
-//! laws on whole stores, with random sequences of rows. Rows may arrive in any order, repeatedly and in any
-//! batches, and every engine ends with the same records.
+//! laws on whole stores, with random sequences of rows. Every engine must end up with the same records,
+//! regardless of the order of the rows, how often they arrive, and how they are split into batches.
 
 use crate::common::{self, Disk, commit, live_keys, set, state, version};
 use gyre_storage::siblings::{Sibling, SiblingSet};
@@ -14,7 +14,7 @@ const VALUES: [&[u8]; 4] = [b"", b"1", b"27", b"text"];
 const AFTER_EXPIRY: UnixMillis = UnixMillis(10_000);
 
 /// A random row. Its content is derived from its version, so two rows of a key with equal versions are the
-/// same row. It may be in swept form, as sent by a replica whose expiry sweeper has processed it.
+/// same row. The row may be *swept*: a replica's expiry sweeper has already removed its expired values.
 fn any_row() -> impl Strategy<Value = Row<'static>> {
     (unswept_row(), any::<bool>()).prop_map(|(row, is_swept)| if is_swept { swept(row) } else { row })
 }
@@ -48,7 +48,7 @@ fn unswept_row() -> impl Strategy<Value = Row<'static>> {
     })
 }
 
-/// `set` without the values that have an expiry.
+/// The encoded sibling set `set`, after the values of all siblings that have an expiry were removed.
 fn sweep_expiring_values(set: &[u8]) -> &'static [u8] {
     let set = SiblingSet::decode(set).unwrap();
     let mut swept = SiblingSet::default();
@@ -62,8 +62,9 @@ fn sweep_expiring_values(set: &[u8]) -> &'static [u8] {
     Vec::leak(bytes)
 }
 
-/// The row of `actor`'s sibling cell at timestamp `hlc`. In this history, every actor has seen the others'
-/// writes up to timestamp `hlc - 3`, and later rows build on later base versions. Some values expire.
+/// The row of `actor`'s sibling cell at timestamp `hlc`. The row's causal context covers the writes of all
+/// three actors up to timestamp `hlc - 3`. The higher `hlc` is, the newer is the row's base version. Some
+/// values expire.
 fn siblings(template: Row<'static>, actor: u64, hlc: u64) -> Row<'static> {
     let seen = [1, 2, 3].map(|other| (other, hlc.saturating_sub(3)));
     let expiry = hlc.is_multiple_of(2).then_some(hlc * 100);
@@ -91,7 +92,7 @@ fn final_state(state: &[(u8, Vec<u8>, Record)]) -> Vec<FinalState<'_>> {
         .collect()
 }
 
-/// Sweeps every row that has an expiry, a few entries per step.
+/// Sweeps every row that has an expiry, a few rows per step.
 fn sweep(store: &Store) {
     let mut pass = Some(SweepPass::default());
     while let Some(from) = pass {
@@ -99,8 +100,8 @@ fn sweep(store: &Store) {
     }
 }
 
-/// Checks that reads match a scan, except for counter cells superseded by the register, and that the key
-/// counts match too.
+/// Checks that reads and key counts agree with the result of a scan. The comparison ignores counter cells
+/// that the key's register has superseded.
 fn check_reads_match_scan(store: &Store) {
     let state = state(store);
     for db in 0..2 {
@@ -127,7 +128,7 @@ fn check_laws(rows: &[Row<'static>], shuffled: &[Row<'static>], batch_rows: usiz
     let expected = state(&in_order);
     let reordered = second.open();
     apply(&reordered, shuffled, batch_rows + 1);
-    assert_eq!(final_state(&state(&reordered)), final_state(&expected), "apply commutes and associates");
+    assert_eq!(final_state(&state(&reordered)), final_state(&expected), "order and batching do not matter");
     let repeated = third.open();
     apply(&repeated, shuffled, 2);
     sweep(&repeated);
@@ -135,7 +136,7 @@ fn check_laws(rows: &[Row<'static>], shuffled: &[Row<'static>], batch_rows: usiz
     assert_eq!(
         final_state(&state(&repeated)),
         final_state(&expected),
-        "apply is idempotent, even across a sweep"
+        "applying rows again changes nothing, even after a sweep"
     );
     for store in [&in_order, &reordered, &repeated] {
         check_reads_match_scan(store);
@@ -151,6 +152,7 @@ fn check_laws(rows: &[Row<'static>], shuffled: &[Row<'static>], batch_rows: usiz
     }
 }
 
+/// Random rows, the same rows shuffled, and a number of rows per batch.
 fn history() -> impl Strategy<Value = (Vec<Row<'static>>, Vec<Row<'static>>, usize)> {
     prop::collection::vec(any_row(), 1..40)
         .prop_flat_map(|rows| (Just(rows.clone()), Just(rows).prop_shuffle(), 1..6usize))
@@ -160,12 +162,12 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn apply_commutes_associates_and_is_idempotent((rows, shuffled, batch_rows) in history()) {
+    fn applying_rows_is_commutative_associative_and_idempotent((rows, shuffled, batch_rows) in history()) {
         check_laws(&rows, &shuffled, batch_rows, Disk::memory);
     }
 
     #[test]
-    fn merge_of_records_commutes_associates_and_is_idempotent(rows in prop::collection::vec(any_row(), 3..12)) {
+    fn merging_is_commutative_associative_and_idempotent(rows in prop::collection::vec(any_row(), 3..12)) {
         let record = |part: &[Row<'static>]| {
             part.iter().fold(Record::ABSENT, |record, row| record.merge(&Record::from_row(row)))
         };
@@ -182,7 +184,7 @@ proptest! {
         prop_assert_eq!(
             a.merge(&b).apply_flush_version(flush_version),
             a.apply_flush_version(flush_version).merge(&b.apply_flush_version(flush_version)),
-            "flushes distribute over merges"
+            "a flush version has the same effect before and after a merge"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Tests of long strings: those of more than 1 MiB, which are stored in separate *parts* of that size.
+//! Tests of long strings: those of more than 1 MiB, which are stored in separate *parts* of 1 MiB each.
 //! Readers never notice the split, whatever the order in which rows arrive, and even if a crash loses parts.
 
 use crate::common::{Disk, commit, contract, delete, expiring, live_keys, read, set};
@@ -12,12 +12,12 @@ const PART_BYTES: usize = 1 << 20;
 
 contract! {
     long_strings_are_read_like_short_ones,
-    the_newest_long_string_wins_in_whatever_order_they_arrive,
+    the_newest_long_string_wins_regardless_of_arrival_order,
     replacing_a_long_string_frees_its_parts,
-    a_swept_long_string_frees_its_parts,
+    sweeping_an_expired_long_string_frees_its_parts,
     deleting_fallback_rows_removes_all_parts_of_a_long_string,
     a_long_string_is_read_completely_when_it_hides_elements,
-    a_chunked_string_is_read_without_its_parts,
+    a_string_rewritten_as_chunks_is_read_without_its_original_parts,
 }
 
 /// A string whose bytes depend on their position, so that misplaced parts are detected.
@@ -55,7 +55,7 @@ fn long_strings_are_read_like_short_ones(disk: &Disk) {
     assert_eq!(live_keys(&store, 0, NOW), 8);
 }
 
-fn the_newest_long_string_wins_in_whatever_order_they_arrive(disk: &Disk) {
+fn the_newest_long_string_wins_regardless_of_arrival_order(disk: &Disk) {
     let store = disk.open_with(|options| options.row_cache_bytes = 0).unwrap();
     let values: Vec<Vec<u8>> =
         (0..4).map(|seed| long_string(seed, (2 + seed as usize % 3) * PART_BYTES)).collect();
@@ -80,7 +80,7 @@ fn replacing_a_long_string_frees_its_parts(disk: &Disk) {
     assert!(has_value(&store, b"k", b"short"));
 }
 
-fn a_swept_long_string_frees_its_parts(disk: &Disk) {
+fn sweeping_an_expired_long_string_frees_its_parts(disk: &Disk) {
     let store = disk.open();
     let value = long_string(1, 3 * PART_BYTES);
     commit(&store, &[expiring(b"k", 1, &value, 500), expiring(b"later", 2, &value, 2_000)]);
@@ -105,8 +105,8 @@ fn put_elements(store: &Store, hlc: u64, elements: &[(ElementId, &[u8])]) {
     commit(store, &[Row { cell: Cell::Patch, ..set(b"k", hlc, &patch.into_bytes()) }]);
 }
 
-/// The two sides of a network partition wrote a string and a set to the same key. The string hides the set's
-/// elements from clients.
+/// During a network partition, one side wrote a string and the other side wrote a set to the same key. The
+/// string hides the set's elements from clients.
 fn a_long_string_is_read_completely_when_it_hides_elements(disk: &Disk) {
     let (store, value) = (disk.open(), long_string(1, 3 * PART_BYTES));
     commit(&store, &[set(b"k", 1, &value)]);
@@ -115,9 +115,10 @@ fn a_long_string_is_read_completely_when_it_hides_elements(disk: &Disk) {
     assert_eq!(read(&store, b"k").elements().map(|elements| elements.len(ElementKind::Set)), Some(1));
 }
 
-/// A string that is modified in place is stored as elements called *chunks*. Once `ElementId::REWRITTEN`
-/// records that the chunks replace the whole original value, reads no longer need that value's parts.
-fn a_chunked_string_is_read_without_its_parts(disk: &Disk) {
+/// A string that is modified in place is stored as elements called *chunks*. Once the marker element
+/// `ElementId::REWRITTEN` records that the chunks replace the whole original value, reads no longer need that
+/// value's parts.
+fn a_string_rewritten_as_chunks_is_read_without_its_original_parts(disk: &Disk) {
     let (store, key) = (disk.open(), KeyRef::new(0, b"k"));
     commit(&store, &[expiring(b"k", 1, &long_string(1, 3 * PART_BYTES), 900)]);
     assert!(store.try_read(key).unwrap().is_none(), "assembling a long string needs a blocking read");

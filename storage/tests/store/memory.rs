@@ -31,9 +31,9 @@ fn batches_larger_than_a_memtable_wait_until_earlier_ones_are_flushed() {
         commit(&store, &rows);
         peak_bytes = peak_bytes.max(store.stats().engine.memtable_bytes);
     }
-    // The engine accepts a large batch only while the memtables hold at most four times `MEMTABLE_BYTES`. The
-    // bound allows for that amount, for the batch that is then accepted, and for one more memtable as a
-    // margin.
+    // The engine accepts a large batch only while the memtables hold at most four times `MEMTABLE_BYTES`.
+    // `bound` is the sum of that amount, the size of the batch that is then accepted, and the size of one
+    // more memtable as a margin.
     let bound = (4 * MEMTABLE_BYTES + BATCH_BYTES + MEMTABLE_BYTES) as u64;
     assert!(peak_bytes <= bound, "{peak_bytes} bytes in memtables, {bound} allowed");
 }

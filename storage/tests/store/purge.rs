@@ -1,11 +1,14 @@
-//! Tests of tombstone GC in the store. A key is *dead* at a slot's GC watermark if it had been deleted or had
-//! expired by then. A dead key is first hidden, and later *purged*, which means that its rows are removed
-//! from disk. Replicas return the same data whether or not they have purged the key yet.
+//! Tests of tombstone GC in the store. A slot's GC watermark is a timestamp, and a key is *dead* at that
+//! watermark if the key had been deleted or had expired by that time. A dead key is first hidden, and later
+//! *purged*, which means that its rows are removed from disk. Replicas return the same data whether or not
+//! they have purged the key yet.
 //!
-//! A slot has one watermark for each of the three phases of tombstone GC ([`GcWatermark`]):
+//! Tombstone GC has three phases, and a slot has one watermark for each of them ([`GcWatermark`]). The list
+//! gives the name of each watermark, and what happens to a key that is dead at that watermark:
 //!
 //! 1. `hidden`: a read of a dead key returns a *purge marker*, a record without rows that counts as expired.
-//! 2. `counted`: a dead key is absent, so an increment starts a new counter, as on a key that never existed.
+//! 2. `counted` (named for its effect on counters): a read reports a dead key as absent, so an increment
+//!    starts a new counter, as on a key that never existed.
 //! 3. `purged`: the rows of a dead key may be removed.
 
 use crate::common::{self, Disk, commit, contract, counter, delete, expiring, read, set, state, version};
@@ -37,17 +40,17 @@ contract! {
     live_keys_and_newer_rows_are_not_purged,
     all_rows_of_a_dead_key_are_purged_together,
     a_new_counter_on_a_dead_key_survives_the_purge,
-    a_new_counter_on_a_dead_key_is_scanned_and_counted,
+    a_new_counter_on_a_dead_key_appears_in_scans_and_in_the_key_count,
     a_counter_based_on_a_flush_version_survives_the_purge_of_older_rows,
     superseded_counter_cells_of_live_keys_are_purged,
-    a_key_is_dead_once_all_siblings_are_deleted_or_expired,
+    a_key_is_dead_once_all_its_siblings_are_deleted_or_expired,
     only_superseded_sibling_cells_are_purged,
     a_new_sibling_of_a_dead_key_is_visible_in_every_gc_phase,
     merkle_digests_are_the_same_before_and_after_a_purge,
     a_key_with_a_hint_is_not_purged,
     a_slot_is_purged_in_pages,
-    a_step_continues_across_slots_until_its_key_limit,
-    a_crash_restores_all_purged_rows_of_a_key_or_none,
+    purging_continues_across_slots_until_the_key_limit_is_reached,
+    a_crash_undoes_the_purge_of_a_key_either_completely_or_not_at_all,
 }
 
 fn slot(key: &[u8]) -> Slot {
@@ -141,7 +144,7 @@ fn live_keys_and_newer_rows_are_not_purged(disk: &Disk) {
         assert_eq!(purge(&store, key).rows, 0);
     }
     assert!(read(&store, b"expired").is_absent());
-    assert_eq!(purge(&store, b"expired").keys, 1, "an expired key is purged without a sweep");
+    assert_eq!(purge(&store, b"expired").keys, 1, "purging does not need the expiry sweeper");
     assert!(store.expired(UnixMillis(20), 9).unwrap().is_empty(), "the expiry index entry is removed too");
     assert_eq!(store.expired(UnixMillis(21), 9).unwrap().len(), 1);
 }
@@ -186,15 +189,16 @@ fn a_new_counter_on_a_dead_key_survives_the_purge(disk: &Disk) {
         let merged = [lagging.merge(&read(&purged, b"n")), read(&purged, b"n").merge(&lagging)];
         assert_eq!(merged, [read(&purged, b"n"), read(&purged, b"n")]);
     }
-    assert_eq!(purge(&unpurged, b"n").rows, 3, "dead rows are removed, the new cell stays");
+    assert_eq!(purge(&unpurged, b"n").rows, 3, "only the three old rows are removed");
     assert_eq!(read(&unpurged, b"n").view(UnixMillis(0)), Some(ValueView::Integer(7)));
 }
 
-fn a_new_counter_on_a_dead_key_is_scanned_and_counted(disk: &Disk) {
+fn a_new_counter_on_a_dead_key_appears_in_scans_and_in_the_key_count(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[delete(b"n", ms(3))]);
     raise_watermarks(&store, &[b"n"], watermark(5, 5, 0));
     commit(&store, &[counter(b"n", 2, ms(8), Version::ZERO, 7)]);
+    // The first iteration checks the key before the purge, and the second checks it afterward.
     for _ in 0..2 {
         let found = store.live_keys(0, 0, PREFIX_END, 9, 1_000, UnixMillis(0)).unwrap().keys;
         assert_eq!((found.len(), found[0].digest), (1, read(&store, b"n").digest()));
@@ -244,13 +248,15 @@ fn siblings(
     common::siblings(b"k", actor, hlc, base, seen, &values)
 }
 
-fn a_key_is_dead_once_all_siblings_are_deleted_or_expired(disk: &Disk) {
+fn a_key_is_dead_once_all_its_siblings_are_deleted_or_expired(disk: &Disk) {
     let store = disk.open();
     let base = version(ms(1), 1);
     commit(&store, &[set(b"k", ms(1), b"v"), siblings(1, ms(2), base, &[], &[(ms(2), Some(4))])]);
     raise_watermarks(&store, &[b"k"], watermark(9, 9, 9));
     assert_eq!(purge(&store, b"k").keys, 0, "no sibling has replaced the value written by `set`");
     assert_eq!(read(&store, b"k").view(UnixMillis(99)), Some(ValueView::Bytes(b"v")));
+    // `PLAIN` is the actor of writes that have no causal context, such as the `set` above. So this sibling
+    // replaces the value of that write, and then expires.
     commit(&store, &[siblings(1, ms(5), base, &[(PLAIN, ms(1))], &[(ms(5), Some(7))])]);
     assert!(read(&store, b"k").is_absent());
     let step = purge(&store, b"k");
@@ -330,6 +336,7 @@ fn a_key_with_a_hint_is_not_purged(disk: &Disk) {
     store.hint(&mut batch, 9, KeyRef::new(0, b"k"), version(ms(1), 1));
     store.commit(&mut batch).unwrap();
     raise_watermarks(&store, &[b"k"], watermark(5, 5, 5));
+    // `busy` is the number of keys that the purge has skipped.
     assert_eq!((purge(&store, b"k").busy, keys_on_disk(&store)), (1, 1));
     store.drop_hints(9, &store.hints_page(9, None, 9).unwrap()).unwrap();
     assert_eq!((purge(&store, b"k").keys, keys_on_disk(&store)), (1, 0));
@@ -355,7 +362,7 @@ fn a_slot_is_purged_in_pages(disk: &Disk) {
     assert_eq!((keys, steps, keys_on_disk(&store)), (100, 4, 0));
 }
 
-fn a_step_continues_across_slots_until_its_key_limit(disk: &Disk) {
+fn purging_continues_across_slots_until_the_key_limit_is_reached(disk: &Disk) {
     let store = disk.open();
     for number in 0..40 {
         for tag in ["a", "b", "c"] {
@@ -365,14 +372,14 @@ fn a_step_continues_across_slots_until_its_key_limit(disk: &Disk) {
     raise_watermarks(&store, &[b"a", b"b", b"c"], watermark(5, 5, 5));
     let slots = [b"a", b"b", b"c"].map(|tag| (slot(tag), None));
     let steps = store.purge_slots(&slots, 60).unwrap();
-    assert_eq!(steps.len(), 2, "the step ends before the third slot");
+    assert_eq!(steps.len(), 2, "the key limit is reached before the third slot");
     assert_eq!((steps[0].keys, steps[0].next), (40, None));
     assert!(steps[1].keys >= 20 && steps[1].next.is_some(), "{steps:?}");
     let rest = store.purge_slots(&[(slot(b"b"), steps[1].next), (slot(b"c"), None)], 100).unwrap();
     assert_eq!((rest.len(), keys_on_disk(&store)), (2, 0));
 }
 
-fn a_crash_restores_all_purged_rows_of_a_key_or_none(disk: &Disk) {
+fn a_crash_undoes_the_purge_of_a_key_either_completely_or_not_at_all(disk: &Disk) {
     #[allow(irrefutable_let_patterns, reason = "without the rocksdb feature, Disk has one variant")]
     let Disk::Memory(memory) = disk else { return };
     let store = disk.open();
@@ -383,17 +390,20 @@ fn a_crash_restores_all_purged_rows_of_a_key_or_none(disk: &Disk) {
     purge(&store, b"a");
     purge(&store, b"b");
     drop(store);
+    // Simulate a power failure that only the first unsynced batch survives. That batch is the purge of `a`.
     memory.crash(1);
     let store = disk.open();
     assert_eq!(store.gc_watermark(slot(b"a")), watermark(5, 5, 5), "GC watermarks are synced");
     assert_eq!(keys_on_disk(&store), 1);
-    // If only the tombstone had been removed, the value would be resurrected.
+    // If the crash had restored the value of a key without its tombstone, the deleted value would be visible
+    // again.
     store.compact().unwrap();
     assert!([b"a", b"b"].iter().all(|key| read(&store, *key).is_absent()));
 }
 
-/// A random row of one of three keys, which are all in one slot. The version is derived from the row's
-/// content.
+/// A random row of one of three keys, which are all in one slot. The row's content is determined by its
+/// version, so two rows of a key that have the same version are identical, except that the expiry sweeper may
+/// have turned one of them into a tombstone.
 fn any_row() -> impl Strategy<Value = Row<'static>> {
     const KEYS: [&[u8]; 3] = [b"{t}a", b"{t}b", b"{t}c"];
     (0..KEYS.len(), 0..4u64, 1..12u64, any::<bool>()).prop_map(|(key, kind, time, is_swept)| {
@@ -407,9 +417,10 @@ fn any_row() -> impl Strategy<Value = Row<'static>> {
             }
             1 => Row { body: Body::Value(b"7"), ..template },
             actor => {
-                // An actor's base never decreases. So actor 2 always uses the base `Version::ZERO`, as if it
-                // had never seen a register, and the base of actor 3 grows with `time`. The test discards a
-                // counter row if no register row has the version of its base.
+                // In a real cluster, a newer row of an actor never has an older base. These rows follow that
+                // rule: actor 2 always uses the base `Version::ZERO`, as if the key had no register, and the
+                // base of actor 3 grows with `time`. The test discards a counter row if no register row has
+                // the version of its base.
                 let base = if actor == 2 { Version::ZERO } else { common::version(ms(time / 2), 4) };
                 Row {
                     cell: Cell::Counter { actor },
@@ -424,10 +435,10 @@ fn any_row() -> impl Strategy<Value = Row<'static>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
-    /// Replicas that have the same rows up to the GC watermark keep returning the same data and digests. It
-    /// does not matter when each replica purges, or which newer rows they all receive afterward.
+    /// Replicas that have the same rows up to the GC watermark keep returning the same data and digests. This
+    /// holds no matter when each replica purges, and also after they have all received the same newer rows.
     #[test]
-    fn replicas_agree_regardless_of_when_each_purges(
+    fn replicas_agree_regardless_of_when_each_of_them_purges(
         rows in prop::collection::vec(any_row(), 1..25),
         watermark_ms in 1..12u64,
         writes_before_purge in any::<bool>(),
@@ -446,7 +457,8 @@ proptest! {
         }).collect();
         let stores: Vec<Store> = (0..3).map(|_| Disk::memory().open()).collect();
         let (old, new): (Vec<_>, Vec<_>) = rows.into_iter().partition(|row| row.version.hlc <= hlc_at(watermark_ms));
-        // No new increment is based on a register that is dead at the GC watermark.
+        // A real cluster never bases a new increment on a register that is dead at the GC watermark, so
+        // discard the counter rows that have such a base.
         let dead: Vec<Version> = keys.iter().filter_map(|key| {
             let of_key = old.iter().filter(|row| row.key.key == *key);
             let record = of_key.fold(Record::ABSENT, |all, row| all.merge(&Record::from_row(row)));
@@ -456,6 +468,8 @@ proptest! {
             Body::Counter { base, .. } => !dead.contains(&base),
             _ => true,
         }).collect();
+        // Store 0 never purges, because its `purged` watermark stays at zero. Store 1 purges both before and
+        // after it receives the new rows. Store 2 purges once, either before or after it receives them.
         for (index, store) in stores.iter().enumerate() {
             commit(store, &old);
             if index == 2 && writes_before_purge {

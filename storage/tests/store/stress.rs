@@ -1,5 +1,6 @@
-//! A stress test with concurrent commits, reads and scans. Some commits carry old rows, as a repair would. A
-//! read must reflect every write that was acknowledged before the read started.
+//! A stress test with concurrent commits, reads and scans. Some commits contain rows with old versions, like
+//! the rows that anti-entropy delivers. A read must reflect every write that was acknowledged before the read
+//! started.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -10,6 +11,7 @@ const KEYS: usize = 300;
 const WRITERS: u64 = 3;
 const COMMITS: u64 = 3_000;
 
+/// The state that all threads of the test share.
 struct Shared {
     store: Store,
     names: Vec<Vec<u8>>,
@@ -19,6 +21,7 @@ struct Shared {
     running_writers: AtomicU64,
 }
 
+/// A xorshift pseudorandom number generator.
 struct Random(u64);
 
 impl Random {
@@ -38,7 +41,7 @@ fn write(shared: &Shared, seed: u64) {
         for _ in 0..=random.below(4) {
             let key = random.below(KEYS);
             let now = shared.clock.fetch_add(1, Ordering::SeqCst) + 1;
-            // About every third row has an old version, like a row that a repair delivers.
+            // About a third of the rows have an old version, as if anti-entropy had delivered them.
             let version = if random.below(3) == 0 { now.saturating_sub(500).max(1) } else { now };
             batch.push(&set(&shared.names[key], version, &version.to_be_bytes()));
             rows.push((key, version));
@@ -63,7 +66,7 @@ fn read(shared: &Shared, seed: u64) {
             None => shared.store.read(key_ref).unwrap(),
         };
         let found = record.base().hlc.0;
-        assert!(found >= lower_bound, "key {key}: read {found} after {lower_bound}");
+        assert!(found >= lower_bound, "key {key}: version {found} is older than {lower_bound}");
         seen[key] = found;
     }
 }
@@ -111,9 +114,9 @@ fn reads_see_every_acknowledged_write_with_a_large_cache() {
 }
 
 #[test]
-fn reads_see_every_acknowledged_write_during_evictions() {
-    // The row cache is divided into *stripes*, each with its own share of the memory. At this size, a stripe
-    // has room for only about three entries, so entries are evicted constantly.
+fn reads_see_every_acknowledged_write_while_cache_entries_are_evicted() {
+    // The row cache is divided into *stripes*, each with its own share of the memory. With a cache of this
+    // size, a stripe has room for only about three entries, so entries are evicted constantly.
     stress(&Disk::memory(), 256 * 1_000);
 }
 

@@ -1,8 +1,9 @@
 //! Tests of the expiry sweeper's effect on a store, on every storage engine.
 //!
 //! The store keeps an *expiry index*, with an entry for each row that has an expiry time. An entry is *due*
-//! once that time has come. To *sweep* the row is to drop its expired value and keep its version. A *pass*
-//! visits all due entries, in one or more *steps*.
+//! once that time has come. The sweeper then *sweeps* the entry's row: it drops the expired value but keeps
+//! the version. A *pass* visits all due entries, in one or more *steps*. Each step is one call of
+//! `Store::sweep`.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -19,11 +20,11 @@ const NOW: UnixMillis = UnixMillis(1_000);
 const LONG_VALUE: &[u8] = &[b'x'; 100];
 
 contract! {
-    expired_rows_become_tombstones_of_their_version,
+    expired_rows_become_tombstones_with_the_same_version,
     a_pass_resumes_where_it_stopped,
     sweeping_a_superseded_row_only_deletes_its_index_entry,
     a_redelivered_row_is_swept_again,
-    counters_on_a_swept_register_stay_invisible,
+    counter_cells_based_on_a_swept_register_stay_invisible,
     siblings_are_swept_individually_and_keep_their_metadata,
     siblings_of_all_actors_are_swept_and_replicas_agree_byte_for_byte,
     deleting_a_fallback_sibling_row_removes_its_index_entry,
@@ -31,7 +32,7 @@ contract! {
     nothing_is_lost_while_keys_are_written_and_swept,
     a_swept_fallback_row_can_be_deleted,
     a_poisoned_store_sweeps_nothing,
-    an_expired_collection_is_reported_until_it_is_deleted,
+    every_sweep_reports_an_expired_collection_until_it_is_deleted,
 }
 
 fn sweep(store: &Store) -> SweepStep {
@@ -44,7 +45,7 @@ fn swept(hlc: u64, expiry_ms: u64) -> Record {
     Record::from_register(version(hlc, 1), Some(UnixMillis(expiry_ms)), None)
 }
 
-fn expired_rows_become_tombstones_of_their_version(disk: &Disk) {
+fn expired_rows_become_tombstones_with_the_same_version(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[expiring(b"a", 5, b"gone", 999), expiring(b"b", 6, b"going", 1_000)]);
     commit(&store, &[expiring(b"c", 7, b"later", 1_001), set(b"d", 8, b"never")]);
@@ -79,9 +80,10 @@ fn expired_rows_become_tombstones_of_their_version(disk: &Disk) {
     check(&store);
 }
 
-/// A store must not sweep an expired collection by itself, because another replica may have extended its
-/// expiry. Instead, the store reports the collection to the caller in `SweepStep::expired`.
-fn an_expired_collection_is_reported_until_it_is_deleted(disk: &Disk) {
+/// A store must not sweep an expired collection by itself, because another replica may have received a write
+/// that extends the collection's TTL. Instead, the store reports the collection to the caller in
+/// `SweepStep::expired`.
+fn every_sweep_reports_an_expired_collection_until_it_is_deleted(disk: &Disk) {
     let store = disk.open();
     let write_collection = |key: &'static [u8], hlc: u64, expiry_ms: Option<u64>| {
         let mut patch = Patch::default();
@@ -115,7 +117,8 @@ fn a_pass_resumes_where_it_stopped(disk: &Disk) {
         let step = store.sweep(pass, NOW, 10).unwrap();
         assert_eq!(step.oldest, Some(UnixMillis([100, 102, 105][sizes.len()])));
         sizes.push(step.swept);
-        // A row that is inserted during a pass and has already expired is swept by this pass or the next.
+        // A row that is inserted during a pass and has already expired is swept by the current pass or the
+        // next one.
         commit(&store, &[expiring(b"early", 50 + sizes.len() as u64, b"v", 1)]);
         match step.next {
             Some(next) => pass = next,
@@ -158,7 +161,8 @@ fn a_redelivered_row_is_swept_again(disk: &Disk) {
         assert_eq!(sweep(&store).swept, 1);
         assert_eq!(read(&store, b"k"), swept(5, 900));
     }
-    // A replica that has already swept the row sends it as a tombstone with the same version.
+    // A replica that has already swept the row would send it as a tombstone with the same version. Deliver
+    // that tombstone together with the unswept row.
     commit(&store, &[row, Row { body: Body::Tombstone, ..row }]);
     assert_eq!(read(&store, b"k").view(NOW), None);
     let step = sweep(&store);
@@ -167,7 +171,7 @@ fn a_redelivered_row_is_swept_again(disk: &Disk) {
     assert!(store.expired(UnixMillis(u64::MAX), 10).unwrap().is_empty());
 }
 
-fn counters_on_a_swept_register_stay_invisible(disk: &Disk) {
+fn counter_cells_based_on_a_swept_register_stay_invisible(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[expiring(b"n", 5, b"10", 900), counter(b"n", 1, 6, version(5, 1), 3)]);
     assert_eq!(read(&store, b"n").view(UnixMillis(899)), Some(ValueView::Integer(13)));
@@ -238,8 +242,8 @@ fn siblings_are_swept_individually_and_keep_their_metadata(disk: &Disk) {
 
 fn siblings_of_all_actors_are_swept_and_replicas_agree_byte_for_byte(disk: &Disk) {
     let [one, other] = [disk.open(), Disk::memory().open()];
-    // The rows of actors 7 and 8 are concurrent. The store `one` also receives an older row of actor 8, which
-    // is superseded.
+    // The rows of actors 7 and 8 are concurrent. The store `one` receives both rows, and then an older,
+    // superseded row of actor 8.
     let rows = [siblings(7, 5, &[(1, Some(300)), (2, Some(900))]), siblings(8, 6, &[(3, Some(300))])];
     commit(&one, &rows);
     commit(&one, &[siblings(8, 4, &[(3, Some(200))])]);
@@ -254,7 +258,7 @@ fn siblings_of_all_actors_are_swept_and_replicas_agree_byte_for_byte(disk: &Disk
     commit(&other, &partly_swept.rows(KeyRef::new(0, b"k")).collect::<Vec<_>>());
     let merged = read(&one, b"k").merge(&partly_swept);
     assert_eq!(merged, partly_swept.merge(&read(&one, b"k")));
-    assert_eq!(merged, read(&one, b"k"), "the unswept row wins over its partly swept form");
+    assert_eq!(merged, read(&one, b"k"), "a merge prefers the unswept form of a row");
     let step = sweep(&one);
     assert_eq!((step.due, step.swept, step.bytes_freed), (3, 2, 300));
     assert_eq!(sweep(&other).swept, 1);
@@ -262,7 +266,8 @@ fn siblings_of_all_actors_are_swept_and_replicas_agree_byte_for_byte(disk: &Disk
     assert_eq!(read(&one, b"k").view(UnixMillis(0)), None);
 }
 
-/// A *fallback row* is a row that a node stores for a replica that is down, and deletes after hinted handoff.
+/// A *fallback row* is a row that a node stores on behalf of a replica that is down. The node deletes the row
+/// after hinted handoff.
 fn deleting_a_fallback_sibling_row_removes_its_index_entry(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[siblings(7, 5, &[(1, Some(900)), (2, Some(5_000))])]);
@@ -277,16 +282,16 @@ fn replicas_that_sweep_independently_agree_byte_for_byte(disk: &Disk) {
     let rows = [expiring(b"a", 5, b"x", 100), expiring(b"b", 6, b"y", 200), set(b"a", 4, b"z")];
     commit(&one, &rows);
     sweep(&one);
-    // The other replica receives the key `a` already swept, as a tombstone. Afterward it receives an older
-    // row of that key, and the unswept row.
+    // The store `other` first receives the newest row of the key `a` in its swept form, as a tombstone.
+    // Afterward it receives an older row of that key, and then the unswept form of the newest row.
     commit(&other, &[Row { body: Body::Tombstone, ..rows[0] }, rows[2]]);
     commit(&other, &[rows[1], rows[0]]);
     sweep(&other);
     assert_eq!(state(&one), state(&other));
 }
 
-/// Two threads write rows, some of them twice, while a third thread sweeps. In the end, every expired value
-/// has been swept and every live value is still there.
+/// Two threads write rows, and commit some of those rows twice, while a third thread sweeps. In the end,
+/// every expired value has been swept and every live value is still there.
 fn nothing_is_lost_while_keys_are_written_and_swept(disk: &Disk) {
     const KEYS: u64 = 40;
     let store = disk.open();

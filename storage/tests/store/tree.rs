@@ -1,10 +1,10 @@
 //! Tests of the Merkle trees. On every storage engine and after any sequence of operations, the incrementally
 //! updated trees must equal trees that are computed from scratch.
 //!
-//! Each slot has its own tree, and is divided into sixteen *segments*. A commit only marks the segments that
-//! it changes as *dirty*. They are rehashed when a digest is requested, or by a *refresh*
-//! (`Store::refresh_tree`). A slot is *stale* if all of its segments must be rehashed, for example after a
-//! database was flushed.
+//! Each slot has its own tree, and is divided into sixteen key ranges, called *segments*. A commit computes
+//! no hashes: it only marks the segments that it changes as *dirty*. Dirty segments are rehashed when a
+//! digest is requested, or by a *refresh* (`Store::refresh_tree`). A slot is *stale* if all of its segments
+//! must be rehashed, for example after a database was flushed.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -16,19 +16,19 @@ use proptest::prelude::*;
 contract!(
     digests_reflect_every_kind_of_write,
     digests_of_subranges_add_up_to_the_whole,
-    replicas_that_got_rows_in_any_order_agree,
+    replicas_agree_regardless_of_the_order_in_which_rows_arrive,
     superseded_counters_and_flushed_rows_do_not_affect_digests,
     digests_reflect_a_flush_after_reopening,
     digests_exclude_deleted_fallback_rows,
-    leaves_split_and_merge_with_the_number_of_keys,
+    leaves_split_as_keys_are_added_and_merge_as_keys_are_removed,
     one_write_to_a_large_slot_rehashes_one_segment,
     a_refresh_resumes_where_it_stopped,
-    states_and_records_of_a_range_come_in_pages,
-    trees_survive_reopening_without_hashing,
+    key_states_and_records_of_a_range_are_returned_in_pages,
+    reopening_a_store_does_not_require_rehashing_its_trees,
 );
 
 /// The ranges of ring positions whose digests the tests compare: the whole ring, the slot of the hash tag
-/// `{t}`, and pieces of both in various sizes.
+/// `{t}`, and subranges of both, in various sizes.
 fn ranges() -> Vec<PrefixRange> {
     let slot = PrefixRange::of_slot(KeyRef::new(0, b"{t}").slot());
     let mut ranges = vec![PrefixRange::ALL, PrefixRange { from: 12_345_678, end: 3_987_654_321 }, slot];
@@ -112,7 +112,7 @@ fn digests_of_subranges_add_up_to_the_whole(disk: &Disk) {
     assert_trees_correct(&store);
 }
 
-fn replicas_that_got_rows_in_any_order_agree(disk: &Disk) {
+fn replicas_agree_regardless_of_the_order_in_which_rows_arrive(disk: &Disk) {
     let rows = [
         set(b"a", 1, b"1"),
         set(b"a", 2, b"2"),
@@ -181,7 +181,7 @@ fn digests_exclude_deleted_fallback_rows(disk: &Disk) {
     assert_eq!(total(&store), both);
 }
 
-fn leaves_split_and_merge_with_the_number_of_keys(disk: &Disk) {
+fn leaves_split_as_keys_are_added_and_merge_as_keys_are_removed(disk: &Disk) {
     let store = disk.open();
     let keys: Vec<String> = (0..6_000).map(|n| format!("{{t}}{n}")).collect();
     let mut leaves = Vec::new();
@@ -247,7 +247,9 @@ fn a_refresh_resumes_where_it_stopped(disk: &Disk) {
     assert_trees_correct(&store);
 }
 
-fn states_and_records_of_a_range_come_in_pages(disk: &Disk) {
+/// A *key state* is the summary of a key that anti-entropy exchanges. It includes the hash of the key's name,
+/// the digest of its record, and its newest version.
+fn key_states_and_records_of_a_range_are_returned_in_pages(disk: &Disk) {
     let store = disk.open();
     let keys: Vec<String> = (0..300).map(|n| n.to_string()).collect();
     for (number, key) in keys.iter().enumerate() {
@@ -265,7 +267,7 @@ fn states_and_records_of_a_range_come_in_pages(disk: &Disk) {
         pages += 1;
     }
     assert_eq!(states.len(), 300, "flushed keys are omitted");
-    assert!(pages >= 12, "{pages} pages, although each scans only 50 of the 600 keys");
+    assert!(pages >= 12, "only {pages} pages, although each page should scan about 50 of the 600 keys");
     assert_eq!(states.iter().filter(|state| state.is_live).count(), 200);
     let mut wanted_hashes: Vec<u64> =
         states.iter().filter(|state| state.newest >= version(260, 0)).map(|state| state.hash).collect();
@@ -287,7 +289,7 @@ fn states_and_records_of_a_range_come_in_pages(disk: &Disk) {
     }
 }
 
-fn trees_survive_reopening_without_hashing(disk: &Disk) {
+fn reopening_a_store_does_not_require_rehashing_its_trees(disk: &Disk) {
     let store = disk.open();
     let keys: Vec<String> = (0..3_000).map(|n| format!("{{{}}}{n}", n % 9)).collect();
     let rows: Vec<Row<'_>> = keys.iter().map(|key| set(key.as_bytes(), 5, b"v")).collect();
@@ -308,18 +310,18 @@ fn trees_survive_reopening_without_hashing(disk: &Disk) {
 #[derive(Clone, Debug)]
 enum Event {
     Commit(Vec<Row<'static>>),
-    /// Commits a row together with a hint. If the flag is set, then drops the hints and deletes the key's
-    /// rows, as a fallback does after hinted handoff.
+    /// Commits a row together with a hint. If the `bool` is true, the event then drops the hints and deletes
+    /// the key's rows, as a fallback does after hinted handoff.
     HintAndDelete(Row<'static>, bool),
-    /// Sets the flush version of this database to this timestamp.
+    /// Sets the flush version of a database. The fields are the database number and the version's timestamp.
     Flush(u8, u64),
-    /// Rehashes about this many dirty segments.
+    /// Rehashes approximately the given number of dirty segments.
     Refresh(usize),
-    /// Checks the digest of this range.
+    /// Checks the digest of the given range.
     Digests(PrefixRange),
     Compact,
-    /// The process is killed. An in-memory disk also simulates a power failure, in which only this many of
-    /// the unsynced batches survive.
+    /// Reopens the store as if its process had been killed. An in-memory disk also simulates a power failure,
+    /// which only the given number of unsynced batches survive.
     Crash(usize),
     Sync,
 }
@@ -330,8 +332,8 @@ fn any_key() -> impl Strategy<Value = KeyRef<'static>> {
     (0..2u8, 0..KEYS.len()).prop_map(|(db, key)| KeyRef::new(db, KEYS[key]))
 }
 
-/// A random row. Its version is derived from its content, so two rows of a key that have the same version are
-/// identical.
+/// A random row. Its content is determined by its version, so two rows of a key that have the same version
+/// are identical.
 fn any_row() -> impl Strategy<Value = Row<'static>> {
     (any_key(), 0..4u64, 0..12u64, 0..3u64).prop_map(|(key, kind, hlc, node)| {
         let expiry = (hlc % 3 == 0 && kind == 1).then_some(UnixMillis(hlc * 100));

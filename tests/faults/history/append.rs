@@ -2,9 +2,9 @@
 //!
 //! The method is that of the Elle checker (Kingsbury and Alvaro, 2020). Every appended element is unique, so
 //! a list reveals the order in which its versions were written, and which transaction wrote each version.
-//! Unlike Elle, the checker takes the version order from the final read alone, and reports at most one
-//! dependency cycle per key group (see [`Workload`]), without determining which kind of anomaly the cycle
-//! represents.
+//! Unlike Elle, this checker takes the version order only from the read that ends the history. It also
+//! reports at most one dependency cycle per key group (the keys that share a prefix; see [`Workload`]),
+//! without determining which kind of anomaly the cycle represents.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,7 +34,8 @@ pub(super) struct Transaction {
     steps: Vec<(usize, Option<i64>)>,
 }
 
-/// The output has one entry per step: the list for a read, or `[new length]` for an append.
+/// A transaction in the history. Its output has one entry per step: the list for a read, or `[new length]`
+/// for an append.
 type Op = Operation<Transaction, Vec<Vec<i64>>>;
 
 impl Transaction {
@@ -113,14 +114,14 @@ struct Checker<'a> {
     history: &'a [Op],
     /// The final list of each key.
     lists: &'a [Vec<i64>],
-    /// The index of the transaction that appended each (key, element).
+    /// For each pair of a key and an element, the index of the transaction that appended the element.
     writers: BTreeMap<(usize, i64), usize>,
     graph: Graph,
     violations: Vec<Violation>,
 }
 
 impl Checker<'_> {
-    /// The transaction that wrote `position` of the final list of `key`.
+    /// The index of the transaction that appended the element at `position` in the final list of `key`.
     fn writer_at(&self, key: usize, position: usize) -> Option<usize> {
         self.writers.get(&(key, *self.lists[key].get(position)?)).copied()
     }
@@ -260,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_duplicate_aborted_and_partial_transactions_are_found() {
+    fn lost_duplicate_unexplained_and_aborted_writes_and_partial_transactions_are_detected() {
         assert!(check([ok(0, 1, "x+1:1")], "x= y=").contains(&Anomaly::LostWrite));
         assert_eq!(check([ok(0, 1, "x+1:1")], "x=11 y="), [Anomaly::DuplicateWrite]);
         assert_eq!(check([], "x=1 y="), [Anomaly::UnexplainedWrite]);
@@ -273,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_that_contradict_the_version_order_are_found() {
+    fn replies_that_contradict_the_version_order_are_detected() {
         assert_eq!(check([ok(0, 1, "x+1:1"), ok(0, 1, "x+2:1")], "x=12 y="), [Anomaly::IncompatibleOrder]);
         assert_eq!(
             check([failed(Failure::Unknown, "x+1"), ok(0, 1, "x=1")], "x= y="),
@@ -283,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn dependency_cycles_are_found() {
+    fn dependency_cycles_are_detected() {
         for (name, first, second, final_read) in [
             ("write cycle (G0)", "x+1:1 y+2:2", "x+3:2 y+4:1", "x=13 y=42"),
             ("intermediate read (G1b)", "x+1:1 x+2:2", "x=1", "x=12 y="),

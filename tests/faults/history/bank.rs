@@ -6,8 +6,8 @@ use super::workload::{Anomaly, Operation, Violation, Workload};
 use crate::rng::Rng;
 
 const ACCOUNTS: usize = 5;
-/// The script of a transfer. It uses GET and SET, because INCRBY would preserve the total even without
-/// isolation.
+/// The script of a transfer. It uses GET and SET, because with INCRBY the total would remain correct even if
+/// scripts were not isolated from each other, and the workload would detect nothing.
 const SCRIPT: &str = "
     redis.call('SET', KEYS[1], (redis.call('GET', KEYS[1]) or 0) - ARGV[1])
     redis.call('SET', KEYS[2], (redis.call('GET', KEYS[2]) or 0) + ARGV[1])";
@@ -34,7 +34,8 @@ impl Workload for Bank {
             return Request::ReadAll;
         }
         let accounts = rng.shuffled((0..ACCOUNTS).collect());
-        // Amounts are unique, so that two anomalies are unlikely to cancel each other out in the total.
+        // Each transfer has a different amount, so that the errors that two anomalies cause in the total are
+        // unlikely to cancel each other out.
         Request::Transfer {
             by_script: rng.pick(&[false, true]),
             from: accounts[0],
@@ -88,7 +89,7 @@ mod tests {
     use super::{Anomaly, Bank, Operation, Request, Workload};
 
     #[test]
-    fn a_wrong_total_is_found_in_any_read() {
+    fn a_wrong_total_is_detected_in_any_read() {
         let check = |reads: [[i64; 2]; 2]| {
             anomalies(&Bank::check(
                 &reads.map(|read| Operation::with_times(0, 1, Request::ReadAll, Ok(read.to_vec()))),

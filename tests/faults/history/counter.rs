@@ -107,7 +107,7 @@ mod tests {
     use super::Command::{Get, Incr, Script};
     use super::{Anomaly, Command, Counter, Failure, Op, Operation, Workload};
 
-    /// Operations with the same `time` are concurrent.
+    /// Builds an acknowledged operation. Operations with the same `time` are concurrent.
     fn ok(time: u64, command: Command, reply: i64) -> Op {
         Operation::with_times(2 * time, 2 * time + 1, command, Ok(reply))
     }
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn duplicate_replies_and_wrong_final_values_are_found() {
+    fn duplicate_replies_and_wrong_final_values_are_detected() {
         assert_eq!(check([ok(0, Incr, 1), ok(0, Script, 1)], 2), [Anomaly::DuplicateReply]);
         assert!(check([ok(0, Incr, 1), ok(1, Script, 2)], 1).contains(&Anomaly::LostWrite));
         assert_eq!(check([failed(Failure::Rejected)], 1), [Anomaly::UnexplainedWrite]);
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_that_go_backward_are_found() {
+    fn stale_and_non_monotonic_reads_are_detected() {
         assert_eq!(check([ok(0, Incr, 1), ok(1, Get, 0)], 1), [Anomaly::StaleRead]);
         assert_eq!(
             check([failed(Failure::Unknown), ok(1, Get, 1), ok(2, Get, 0)], 1),

@@ -15,7 +15,7 @@ pub(super) enum Dependency {
     RealTime,
 }
 
-/// The outgoing edges of each transaction, by its index in the history.
+/// The outgoing edges of each transaction, indexed by the transaction's position in the history.
 pub(super) struct Graph(Vec<Vec<(usize, Dependency)>>);
 
 #[derive(Clone, Copy)]

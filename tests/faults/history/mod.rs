@@ -2,8 +2,8 @@
 //!
 //! Clients at every node run the [`append`], [`bank`] and [`counter`] workloads while a seeded schedule
 //! injects faults. The [`recorder`] stores each operation's invocation time, completion time and outcome, and
-//! each workload then checks its history. The seed determines the schedule, but not the interleaving of
-//! operations.
+//! each workload then checks the history of its own operations. The seed determines the schedule, but not the
+//! interleaving of operations.
 
 mod append;
 mod bank;
@@ -28,7 +28,7 @@ use workload::Anomaly;
 
 /// How long clients use the healthy cluster before and after each fault.
 const FAULT_FREE_TIME: Duration = Duration::from_millis(700);
-/// How long clients run at full speed before each fault.
+/// How long clients send operations without pausing, just before each fault.
 const BURST_TIME: Duration = Duration::from_millis(200);
 /// How many times a long run injects each of a scenario's faults.
 const LONG_RUN_ROUNDS: usize = 6;
@@ -41,9 +41,10 @@ enum Fault {
     Restart,
     /// SIGSTOP to one node.
     Freeze,
-    /// SIGKILL to all nodes. All but one restart immediately, and must recover without that node's data.
+    /// SIGKILL to all nodes. One node stays down for the duration of the fault. The others restart
+    /// immediately, and must recover without that node's data.
     KillAll,
-    /// A network partition between two nodes and the others.
+    /// A network partition that separates a pair of nodes from all other nodes.
     Partition,
 }
 
@@ -78,8 +79,8 @@ const STRICT_CRASHES: Scenario = Scenario {
     permitted: &[],
 };
 
-/// Crashes and network partitions at STRICT QUORUM. The longer of the two partitions lasts longer than the
-/// request timeout.
+/// Crashes and network partitions at STRICT QUORUM. One of the two partitions lasts longer than the request
+/// timeout.
 const STRICT_PARTITIONS: Scenario = Scenario {
     nodes: 5,
     level: Some("QUORUM STRICT"),
@@ -183,17 +184,17 @@ fn revert(fault: Fault, victim: &mut Node, network: Option<&Network>) {
 }
 
 #[test]
-fn strict_histories_are_serializable_through_crashes() {
+fn histories_at_strict_quorum_are_serializable_despite_crashes() {
     STRICT_CRASHES.run(1, 1);
 }
 
 #[test]
-fn strict_histories_are_serializable_through_crashes_and_partitions() {
+fn histories_at_strict_quorum_are_serializable_despite_crashes_and_partitions() {
     STRICT_PARTITIONS.run(1, 1);
 }
 
 #[test]
-fn sloppy_histories_are_serializable_while_one_node_at_a_time_fails() {
+fn histories_at_sloppy_quorum_are_serializable_while_one_node_at_a_time_fails() {
     SLOPPY_SINGLE_FAULTS.run(1, 1);
 }
 

@@ -11,14 +11,15 @@ use super::workload::{Anomaly, Operation, Violation, Workload, anomalies};
 use crate::rng::Rng;
 use crate::support::eventually;
 
-/// The number of lanes. A lane consists of one client per node, and works on one key group (see [`Workload`])
-/// at a time. Transactions on the same key group conflict, so they commit one at a time. With several lanes,
-/// a fault hits several commits, each in a different phase.
+/// The number of *lanes*, which are teams of clients that run in parallel. A lane consists of one client per
+/// node, and works on one key group (the keys that share a prefix; see [`Workload`]) at a time. Transactions
+/// on the same key group conflict, so they commit one at a time. With several lanes, a fault hits several
+/// commits, each in a different phase.
 const LANES: usize = 4;
 /// The number of acknowledged operations after which a lane moves to a new key group. The limit keeps the
 /// lists of the `append` workload short, and bounds the running time of the checkers, which is quadratic in
-/// the number of operations on a group. Because failed operations do not count, the clients stay on a group
-/// for as long as a fault blocks its keys.
+/// the number of operations on a key group. Failed operations do not count toward the limit, so the clients
+/// keep using a key group for as long as a fault makes its keys unavailable.
 const OPERATIONS_PER_GROUP: i64 = 400;
 /// The longest pause between two operations of a client. The pauses keep a small machine from being
 /// overloaded.
@@ -27,7 +28,7 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 /// The test fails unless at least this many operations of each kind were acknowledged, because a history
 /// without acknowledged operations would pass every check.
 const ACKNOWLEDGED_MIN: usize = 10;
-/// The maximum number of characters that are printed for the example of an anomaly.
+/// The report prints one example of each anomaly, truncated to this many characters.
 const EVIDENCE_CHARS_MAX: usize = 3000;
 
 type WorkloadOperation<W> = Operation<<W as Workload>::Input, <W as Workload>::Output>;
@@ -150,7 +151,8 @@ impl Report {
         *self.counts.entry(W::label(&operation.input)).or_default().entry(outcome).or_default() += 1;
     }
 
-    /// Prints the counts and one example of each anomaly. Returns the reasons to fail the test.
+    /// Prints the counts and one example of each anomaly. Returns a message for each problem that must fail
+    /// the test. Anomalies that are listed in `permitted` do not fail it.
     pub(super) fn evaluate(&self, permitted: &[Anomaly]) -> Vec<String> {
         let mut failures = Vec::new();
         for (label, outcomes) in &self.counts {
@@ -165,7 +167,7 @@ impl Report {
         for anomaly in anomalies(&self.violations) {
             let cases: Vec<_> = self.violations.iter().filter(|(found, _)| *found == anomaly).collect();
             let summary = format!("{}: {} x {anomaly:?}", self.workload, cases.len());
-            println!("{summary}, first in {:.EVIDENCE_CHARS_MAX$}", cases[0].1);
+            println!("{summary}; first example: {:.EVIDENCE_CHARS_MAX$}", cases[0].1);
             if !permitted.contains(&anomaly) {
                 failures.push(summary);
             }

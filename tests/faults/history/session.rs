@@ -23,7 +23,7 @@ pub(super) enum Failure {
 pub(super) type Outcome<T> = Result<T, Failure>;
 
 /// A client connection. It must be dropped after a [`Failure`], because a reply may be outstanding, or a
-/// MULTI or WATCH may be open.
+/// MULTI or WATCH may still be in effect.
 pub(super) struct Session(Client);
 
 impl Session {
@@ -40,7 +40,8 @@ impl Session {
     }
 
     /// Runs a command that does not change any data, such as a read or a command that is only queued after
-    /// MULTI. Any failure is therefore reported as [`Failure::Rejected`].
+    /// MULTI. Such a command has no effect even if its outcome is unknown, so any failure is reported as
+    /// [`Failure::Rejected`].
     pub(super) fn run_read_only(&mut self, command: &str) -> Outcome<Reply> {
         self.run(command)
             .map_err(|(Failure::Rejected(error) | Failure::Unknown(error))| Failure::Rejected(error))

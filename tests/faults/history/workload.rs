@@ -19,11 +19,11 @@ pub(super) trait Workload: Sync {
     fn generate(&self, rng: &mut Rng, id: i64) -> Self::Input;
     /// An operation that reads the whole key group atomically.
     fn final_read() -> Self::Input;
-    /// The name under which the report counts `input`.
+    /// The kind of operation that `input` is, such as "Lua" or "MULTI". The report counts operations by kind.
     fn label(input: &Self::Input) -> &'static str;
     fn execute(session: &mut Session, prefix: &str, input: &Self::Input) -> Outcome<Self::Output>;
-    /// Checks the history of one key group. Its last operation is an acknowledged final read, which was
-    /// invoked after all other operations had completed.
+    /// Checks the history of one key group. The last operation of the history is an acknowledged
+    /// [`Workload::final_read`], which was invoked after all other operations had completed.
     fn check(history: &[Operation<Self::Input, Self::Output>]) -> Vec<Violation>;
 }
 
@@ -65,11 +65,11 @@ pub(super) enum Anomaly {
     PartialTransaction,
     /// A list, or the length that RPUSH returned, contradicts the final order of the list.
     IncompatibleOrder,
-    /// A transaction's view of a key changed, other than by its own writes.
+    /// A transaction saw a key change between two of its steps, although it had not made that change itself.
     InternalInconsistency,
     /// The dependency graph has a cycle, so the history is not strictly serializable.
     Cycle,
-    /// The account balances do not add up.
+    /// The sum of the account balances is not 0.
     WrongTotal,
     /// Two increments returned the same value.
     DuplicateReply,

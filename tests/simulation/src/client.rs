@@ -18,13 +18,15 @@ const IMMEDIATE_OVERWRITE_PER_MILLE: u64 = 300;
 pub(crate) struct Client {
     /// The node that the client is connected to.
     pub(crate) node: usize,
+    /// The worker of that node that serves the connection.
     pub(crate) worker: usize,
     /// The tags (unique numbers) of the operations whose outcomes the client is waiting for.
     pub(crate) pending_tags: Vec<Tag>,
     /// Queued operations, which run before any new one is generated.
     pub(crate) queued: Vec<PlannedOperation>,
-    /// Whether the queued operations run without think time.
+    /// Whether the client sends the queued operations at once, without its usual pause.
     pub(crate) skips_think_time: bool,
+    /// How many times the failed operation has been retried so far.
     retries: u32,
 }
 
@@ -63,7 +65,8 @@ impl Client {
                     self.skips_think_time = matches!(planned.action, Action::Set { .. })
                         && random.chance(IMMEDIATE_OVERWRITE_PER_MILLE);
                     if self.skips_think_time {
-                        // The next write, through another node, must supersede the one just acknowledged.
+                        // Repeat the SET at once, usually through another node. This tests that the second
+                        // write supersedes the one just acknowledged, even if the nodes' clocks differ.
                         self.reconnect(random, nodes);
                         self.queued.push(planned);
                     }
@@ -88,7 +91,8 @@ impl Client {
         }
     }
 
-    /// Stops waiting for `tag`. Returns `false` if the client was not waiting for it.
+    /// Stops waiting for operation `tag`, and reconnects. Returns `false`, and does nothing, if the client
+    /// was not waiting for that operation.
     pub(crate) fn give_up(&mut self, random: &mut Random, nodes: usize, tag: Tag) -> bool {
         let was_waiting = self.pending_tags.contains(&tag);
         self.pending_tags.retain(|pending| *pending != tag);

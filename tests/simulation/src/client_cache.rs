@@ -12,8 +12,8 @@ use crate::history::{Action, Key, KeyKind, Operation};
 use crate::queue::Micros;
 use crate::world::World;
 
-/// The simulation treats all clients of a node as a single client that has enabled `CLIENT TRACKING`, and
-/// that has this ID.
+/// The simulation treats all clients of a node as a single client that has enabled `CLIENT TRACKING`. This is
+/// that client's ID.
 const TRACKING_CLIENT: ClientId = ClientId(1);
 
 /// The client-side cache entries, by node and key.
@@ -93,7 +93,7 @@ impl World {
         Ok(())
     }
 
-    /// Checks the staleness of all cache entries for `key`.
+    /// Checks that no cache entry for `key` has been stale for longer than `tracking-staleness-ms`.
     fn check_staleness(&mut self, key: usize) -> Result<(), String> {
         let now = self.env.queue.now();
         let bound = self.env.settings.tracking_staleness.as_micros() as Micros;
@@ -109,7 +109,8 @@ impl World {
             if now - *stale_since > bound {
                 self.last_checked_key = key;
                 return Err(format!(
-                    "a client of node {node} has cached the stale {:?} of key {key} for {} ms, while quorum reads return {newest:?}",
+                    "a client of node {node} has kept the stale version {:?} of key {key} in its cache for \
+                     {} ms, while quorum reads return {newest:?}",
                     entry.version,
                     (now - *stale_since) / 1_000,
                 ));

@@ -1,4 +1,5 @@
-//! The wall clock of a simulated machine, which can be skewed, drift and jump.
+//! The wall clock of a simulated machine, which can be offset from the true time, run too fast or too slow
+//! (*drift*), and jump.
 
 use gyre_cluster::time::UnixMillis;
 
@@ -9,10 +10,12 @@ const EPOCH_MS: i64 = 1_767_225_600_000;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct WallClock {
-    /// The offset from the true time at `since`, in microseconds.
+    /// How far the clock was ahead of the true time at the moment `since`, in microseconds. Negative if it
+    /// was behind.
     offset_us: i64,
     /// The drift, in microseconds gained per second.
     drift_ppm: i64,
+    /// When the offset or the drift was last set.
     since: Micros,
 }
 
@@ -27,7 +30,7 @@ impl WallClock {
         (EPOCH_MS as u64 * 1_000 + now).saturating_add_signed(self.offset_us(now))
     }
 
-    /// Steps the clock by `micros`.
+    /// Sets the clock forward by `micros`, or back if `micros` is negative.
     pub(crate) fn jump(&mut self, now: Micros, micros: i64) {
         self.offset_us = self.offset_us(now) + micros;
         self.since = now;

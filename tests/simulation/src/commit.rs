@@ -17,9 +17,9 @@ pub(crate) struct PendingCommit {
     pub(crate) batch: Batch,
     pub(crate) waiters: Vec<CommitWaiter>,
     /// A copy of the rows, by key name. Filled only if the enabled planted bug (a deliberate defect that
-    /// tests the checkers) needs them.
+    /// tests the checkers) needs that copy.
     pub(crate) rows: Vec<(Vec<u8>, Record)>,
-    /// The keys and versions of the rows in the batch.
+    /// The key hash and the version of each row in the batch.
     pub(crate) row_ids: Vec<RowId>,
     /// The hints in the batch.
     pub(crate) hints: Vec<PendingHint>,
@@ -34,7 +34,8 @@ pub(crate) struct CommitWaiter {
     /// Tells the coordinator which of its requests the commit has completed.
     pub(crate) ticket: Ticket,
     /// For a string write or a deletion, the hash of the key and the row's timestamp. After the commit, they
-    /// are used to check whether a newer read-modify-write of the key may have missed the row.
+    /// are used to check whether a newer read-modify-write of the key may have read the key before this row
+    /// was stored. If so, the coordinator is notified that the write may have been superseded.
     pub(crate) register_write: Option<(u64, Hlc)>,
 }
 

@@ -1,5 +1,5 @@
-//! The control plane of a simulated process: the production core, connected to the simulated network, disk
-//! and coordinators.
+//! The control plane of a simulated process: the production core, connected to the simulated network and
+//! disk, and to the process's coordinators.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,8 +25,8 @@ use crate::network::{WORKERS, WorkerAddress};
 use crate::node::{Node, Process, node_id};
 use crate::queue::{MS, Micros};
 
-/// The worker whose links the control plane uses, and whose coordinator *replays* hints: it sends the hinted
-/// key's record to the replica that missed a write.
+/// The worker whose links the control plane uses, and whose coordinator replays hints. To *replay* a hint is
+/// to send the record of the hint's key to the replica that missed a write.
 pub(crate) const CONTROL_WORKER: usize = 0;
 /// The maximum duration of a background job on a healthy disk.
 const JOB_TIME_MAX: Micros = 3 * MS;
@@ -35,9 +35,11 @@ const JOB_TIME_MAX: Micros = 3 * MS;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// This bit is set in the tag (the unique number) of each operation that the control plane starts: a hint
-/// replay, or the deletion of an expired key. The lower bits hold the node's index and a sequence number.
+/// replay, or the deletion of an expired key. Despite its name, the bit marks both kinds of operation. The
+/// lower bits hold the node's index and a sequence number.
 const REPLAY_TAG_BIT: u64 = 1 << 63;
-/// The position of the node's index in such a tag. The bits below it hold the sequence number.
+/// The lowest bit of the node's index in a tag that has `REPLAY_TAG_BIT` set. The bits below the index hold
+/// the sequence number.
 const NODE_SHIFT: u32 = 40;
 
 /// The control plane of one process.
@@ -78,8 +80,8 @@ impl SimControlPlane {
             seeds: Vec::new(),
             bootstrap: None,
         };
-        // The effects of `Control::new` log failures to read the disk. They are discarded, because the
-        // simulation soon detects a failing disk without them.
+        // The only effects of `Control::new` are log messages about failed disk reads. They are discarded,
+        // because the simulation soon detects a failing disk by other means.
         let mut effects = Vec::new();
         let core = Control::new(options, Arc::clone(store), Arc::clone(clock), context, &mut effects);
         SimControlPlane {
@@ -93,7 +95,7 @@ impl SimControlPlane {
 }
 
 impl Node {
-    /// The node's current state, as the control plane's input context.
+    /// The node's current time, settings and state, which the control plane's core receives with each input.
     pub(crate) fn control_context(&mut self, env: &Env) -> ControlContext {
         ControlContext {
             now: self.now(env.queue.now()),
@@ -136,7 +138,8 @@ impl Node {
         env.queue.at(at, Event::Node { node: self.index, generation: self.generation, payload });
     }
 
-    /// Handles the control plane's timer.
+    /// Handles the control plane's timer that was set for the time `at`. Does nothing if another timer has
+    /// replaced that one.
     pub(crate) fn wake_control(&mut self, env: &mut Env, at: u64) {
         let Some(Process { control, .. }) = &mut self.process else { return };
         if control.wakeup_at == Some(at) {
@@ -196,8 +199,9 @@ impl Node {
         }
     }
 
-    /// Makes every worker reject requests from earlier epochs. The fence takes effect once all previously
-    /// accepted rows are on disk.
+    /// Makes every worker reject requests that were routed by the ring of an epoch before `epoch`, and
+    /// notifies the control plane once all previously accepted rows are on disk. With `is_forced`, the
+    /// workers do not wait for peers that still use an older ring.
     fn fence(&mut self, env: &mut Env, epoch: u64, is_forced: bool) {
         let mut is_fenced = true;
         for worker in 0..WORKERS {
@@ -271,7 +275,7 @@ impl Node {
         env.hints_replayed += 1;
     }
 
-    /// Handles the end of a hint replay.
+    /// Handles the end of a hint replay. Does nothing if `tag` belongs to the deletion of an expired key.
     pub(crate) fn finish_replay(&mut self, env: &mut Env, tag: Tag, outcome: Outcome) {
         let number = tag.0 & ((1 << NODE_SHIFT) - 1);
         let Some(Process { control, .. }) = &mut self.process else { return };
@@ -293,8 +297,8 @@ impl Node {
         }
     }
 
-    /// Whether this node has compared each of its slots with all other replicas of that slot by anti-entropy
-    /// since `timestamp`, and no slot is marked for repair.
+    /// Whether anti-entropy has compared each of this node's slots with all other replicas of that slot since
+    /// `timestamp`, and no slot is marked for repair.
     pub(crate) fn has_repaired_since(&self, ring: &Ring, timestamp: Hlc) -> bool {
         let Some(process) = &self.process else { return false };
         let is_marked = process.store.marked_slots().map_or(true, |marks| !marks.is_empty());

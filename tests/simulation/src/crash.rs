@@ -21,7 +21,7 @@ const DOWNTIME: std::ops::Range<Micros> = 500 * MS..1_500 * MS;
 /// The time between two crashes. It is short enough that hints from one crash are often still undelivered at
 /// the next.
 const CRASH_GAP: std::ops::Range<Micros> = 4 * SECOND..16 * SECOND;
-/// The maximum number of stale reads listed in the report.
+/// The maximum number of stale reads (reads that miss an acknowledged write) listed in the report.
 const EXAMPLES_MAX: usize = 20;
 
 /// The result of the scenario.
@@ -29,7 +29,7 @@ const EXAMPLES_MAX: usize = 20;
 pub struct CrashReport {
     /// The report of the whole run.
     pub run: SimulationReport,
-    /// How often two processes were killed.
+    /// The number of times that a pair of processes was killed.
     pub crashes: u64,
     /// The number of successful reads.
     pub reads: u64,
@@ -39,7 +39,8 @@ pub struct CrashReport {
     pub examples: Vec<String>,
 }
 
-/// Repeatedly kills two of `nodes` nodes for two simulated minutes, using `seed`.
+/// Runs a cluster of `nodes` nodes for two simulated minutes, and repeatedly kills and restarts two of them.
+/// `seed` determines all random choices.
 ///
 /// # Errors
 /// [`SeedFailure`] if a checker finds a violation.

@@ -43,32 +43,34 @@ pub(crate) struct Env {
     pub(crate) mutation: Option<Mutation>,
     /// See [`SimulationOptions::trace`](crate::SimulationOptions::trace).
     pub(crate) trace: Option<(f64, f64)>,
-    /// The indices of the keys whose siblings were merged by a write. `World` passes them on to the checkers
-    /// after each event.
+    /// The indices of the keys on which a write has exceeded the limit on siblings, so that only the newest
+    /// sibling was kept. `World` passes the indices on to the checkers after each event.
     pub(crate) merged_siblings: Vec<usize>,
-    /// Whether clients use client-side caching.
+    /// Whether clients use client-side caching, so that nodes track the keys that clients have read.
     pub(crate) are_keys_tracked: bool,
     /// Invalidations of client-side cache entries that are not yet delivered, each with the index of the node
     /// whose clients will receive it.
     pub(crate) invalidations: Vec<(usize, Invalidation)>,
     /// Operations that have ended and whose clients are not yet notified.
     pub(crate) finished_operations: Vec<(Tag, Outcome)>,
-    /// The incarnation of each node's process, as sent in its handshake.
+    /// The incarnation number of each node's process. A real server sends this number in its handshake.
     pub(crate) incarnations: Vec<u64>,
+    /// The index of each node, by node ID.
     pub(crate) node_indices: BTreeMap<NodeId, usize>,
     /// The cluster's initial topology.
     pub(crate) topology: Arc<Topology>,
-    /// The rings of the initial topology.
+    /// The hash rings that are derived from the initial topology.
     pub(crate) rings: Rings,
-    /// How often a node marked a peer as down.
+    /// The number of times that a node marked a peer as down.
     pub(crate) peers_marked_down: u64,
-    /// How often a worker marked a peer as unresponsive because its link had stalled.
+    /// The number of times that a worker marked a peer as unresponsive because the link to that peer had
+    /// stalled.
     pub(crate) link_stalls: u64,
-    /// How often a disk was found full.
+    /// The number of times that a disk became full.
     pub(crate) disks_filled: u64,
     /// Whether a majority of the wall clocks stays within the allowed clock drift throughout the run.
     pub(crate) are_most_clocks_correct: bool,
-    /// How often a node used a time far from the true time, although most clocks were correct.
+    /// The number of times that a node used a time far from the true time, although most clocks were correct.
     pub(crate) undetected_clock_errors: u64,
     /// Batches committed.
     pub(crate) commits: u64,
@@ -85,7 +87,7 @@ pub(crate) struct Env {
     pub(crate) keys_purged: u64,
     /// The settings of all nodes.
     pub(crate) settings: ControlSettings,
-    /// Rows removed by the expiry sweeper.
+    /// Expired rows that the expiry sweeper has processed.
     pub(crate) rows_swept: u64,
     /// The anti-entropy interval, or `None` while anti-entropy is disabled.
     pub(crate) repair_interval: Option<Micros>,
@@ -171,7 +173,8 @@ impl Env {
         self.gc_watermark.get(&slot).copied().unwrap_or_default()
     }
 
-    /// Whether every node has used approximately the correct time so far.
+    /// Whether most wall clocks are correct throughout the run, and every node has used approximately the
+    /// correct time so far.
     pub(crate) fn is_time_correct(&self) -> bool {
         self.are_most_clocks_correct && self.undetected_clock_errors == 0
     }
@@ -199,7 +202,7 @@ fn settings(plan: &RunPlan) -> ControlSettings {
     }
 }
 
-/// The slots of `keys`, ascending.
+/// The distinct slots of `keys`, in ascending order.
 pub(crate) fn slots_of(keys: &[Key]) -> Vec<Slot> {
     let slots: BTreeSet<Slot> = keys.iter().map(|key| key.key_ref().slot()).collect();
     slots.into_iter().collect()

@@ -17,14 +17,14 @@ use crate::queue::{Micros, Queue};
 pub(crate) enum Event {
     /// A message arrives.
     Packet(Packet),
-    /// The owner of a link closes it if its messages are still stalled.
+    /// The owner of a link closes it if its messages still cannot be delivered.
     LinkTimeout { link: LinkIndex, connection: u32 },
     /// The owner of a link detects that the link is down.
     LinkBroken { link: LinkIndex, connection: u32 },
     /// The owner of a disconnected link tries to reconnect.
     Dial { link: LinkIndex },
     /// An event of the worker `at`. It is ignored if the node's process has stopped since the event was
-    /// scheduled, which shows in a different `generation` (the node's count of starts and stops).
+    /// scheduled, that is, if the node's count of starts and stops no longer equals `generation`.
     Worker { at: WorkerAddress, generation: u32, payload: WorkerEvent },
     /// An event of a whole node. Like a worker's event, it is ignored if the node's `generation` has changed.
     Node { node: usize, generation: u32, payload: NodeEvent },
@@ -48,7 +48,7 @@ pub(crate) enum WorkerEvent {
     /// Planted bug (a deliberate defect that tests the checkers): the operations that wait for the batch are
     /// notified too early.
     EarlyAcknowledgment,
-    /// A timer of the worker's coordinator is due.
+    /// The timer of the worker's coordinator, which was set for the time `at`, is due.
     Tick { at: u64 },
     /// A record was read from the disk.
     RecordRead { ticket: Ticket, key: KeyBuf },
@@ -69,17 +69,18 @@ pub(crate) enum NodeEvent {
     Sync,
     /// Drops superseded rows.
     Compact,
-    /// The control plane's timer is due.
+    /// The control plane's timer, which was set for the time `at`, is due.
     Control { at: u64 },
-    /// The fence for `epoch` has taken effect: the workers reject requests from earlier ring epochs, and all
-    /// rows that they accepted before the fence are on disk.
+    /// The fence for `epoch` has taken effect: the workers reject requests that were routed by the ring of an
+    /// earlier epoch, and all rows that they accepted before the fence are on disk.
     Fenced { epoch: u64 },
     /// A background job of the control plane has completed, after the given duration.
     Job { job: Box<StorageJob>, duration: Micros },
 }
 
 impl Event {
-    /// The node that must be running for this event. A paused node receives the event when it resumes.
+    /// The node that must be running to handle this event, if any. `nodes` is the size of the cluster. A
+    /// paused node receives the event when it resumes.
     pub(crate) fn node(&self, nodes: usize) -> Option<usize> {
         match self {
             Event::Packet(packet) => Some(packet.receiver(nodes)),

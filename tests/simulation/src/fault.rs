@@ -25,7 +25,7 @@ pub(crate) enum FaultKind {
     Disconnects,
     /// One link stays open but delivers nothing.
     FrozenLinks,
-    /// A node's links are many times slower.
+    /// A node's links become many times slower than usual.
     SlowNodes,
     /// A process is killed (kill -9). Data already written to the OS survives.
     Kills,
@@ -47,7 +47,7 @@ pub(crate) enum FaultKind {
     SyncFailures,
     /// A disk has almost no free space, so that writes to it fail.
     FullDisks,
-    /// A disk is many times slower.
+    /// A disk becomes many times slower than usual.
     SlowDisks,
     /// A machine restarts with an empty disk.
     DiskLosses,
@@ -83,7 +83,7 @@ pub(crate) enum FaultEvent {
     Inject,
     /// Partitions the cluster into two halves for the given time.
     PartitionInHalf(Micros),
-    /// Unblocks these (sender, receiver) pairs.
+    /// Ends a partition: messages can flow again between the given (sender, receiver) pairs of nodes.
     Unblock(Vec<(usize, usize)>),
     /// A frozen link resumes delivery.
     Thaw(LinkIndex),
@@ -95,7 +95,8 @@ pub(crate) enum FaultEvent {
     CrashTwo,
     /// A random node goes down for a long time.
     LongOutage,
-    /// An operator requests a ring change.
+    /// An operator requests a ring change: a node is to join, leave or change its weight, or pending changes
+    /// are canceled.
     RingChange,
     /// A process is killed, and restarted after the given time.
     Kill(usize, Micros),
@@ -117,8 +118,8 @@ impl World {
         match event {
             FaultEvent::Inject if self.are_faults_stopped => {}
             FaultEvent::Inject => {
-                let kind = self.plan.faults.clone();
-                let kind = self.env.random.pick(&kind);
+                let kinds = self.plan.faults.clone();
+                let kind = self.env.random.pick(&kinds);
                 self.inject(kind);
                 let gap = self.env.random.log_uniform(self.plan.fault_gap.clone());
                 self.schedule_fault(gap, FaultEvent::Inject);
@@ -218,7 +219,8 @@ impl World {
         }
     }
 
-    /// Partitions off a random subset of nodes. In a one-way partition, only one direction is blocked.
+    /// Cuts a random subset of the nodes off from the rest. In a one-way partition, only one direction is
+    /// blocked.
     fn partition(&mut self, duration: Micros, is_one_way: bool) {
         let nodes = self.plan.nodes;
         let per_mille = self.env.random.pick(&[200, 500]);
@@ -232,7 +234,7 @@ impl World {
         self.block(pairs, duration);
     }
 
-    /// Blocks the (sender, receiver) `pairs` for `duration`.
+    /// Blocks all messages from the first to the second node of each of the `pairs`, for `duration`.
     pub(crate) fn block(&mut self, pairs: Vec<(usize, usize)>, duration: Micros) {
         pairs.iter().filter(|(from, to)| from != to).for_each(|&(from, to)| self.env.network.block(from, to));
         let pairs = pairs.into_iter().filter(|(from, to)| from != to).collect();
@@ -274,7 +276,8 @@ impl World {
         }
     }
 
-    /// Takes one node at a time down for a long period.
+    /// Kills a random node for a long period, unless some node is already down. Schedules the next such
+    /// outage.
     fn start_long_outage(&mut self) {
         if self.are_faults_stopped {
             return;
@@ -330,8 +333,8 @@ impl World {
         let target_offset = self.env.random.below(2 * offset_max) as i64 - offset_max as i64;
         let change = target_offset - self.nodes[node].clock.offset_us(now);
         if self.nodes[node].clock.offset_us(now).unsigned_abs() > CLOCK_DRIFT_MS_MAX * MS {
-            // The clock was wrong, and this change may correct it. Its peers still hold readings from before
-            // the change, so it counts as wrong for a while longer.
+            // The clock was wrong, and this change may correct it. The node's peers still hold readings of
+            // the clock from before the change, so the clock counts as wrong for a while longer.
             self.clock_reset_at[node] = Some(now);
         }
         self.nodes[node].clock.jump(now, change);
@@ -369,8 +372,8 @@ impl World {
     /// no node is about to lose rows because of a failed sync.
     fn may_lose_unsynced_data(&self, node: usize) -> bool {
         if self.plan.grace.is_some() && !self.is_fully_replicated() {
-            // A node that is down may become an expired member, which discards its data. No other copy of a
-            // row may be lost as well.
+            // A node that is down may become an expired member, and then discards its data. If another node
+            // lost rows too, no copy of an acknowledged row might remain.
             return false;
         }
         match self.plan.fsync {

@@ -14,7 +14,8 @@ use crate::node::Node;
 use crate::plan::FLUSHED_DATABASE;
 use crate::world::World;
 
-/// This bit is set in the tag (the unique number) of a flush, to distinguish it from operations on keys.
+/// Every operation has a unique number, its *tag*. This bit is set in the tag of a flush, to distinguish
+/// flushes from operations on keys.
 const FLUSH_TAG_BIT: u64 = 1 << 62;
 
 /// The index of each key, with the newest version that was known to be on a quorum of its replicas when a
@@ -56,8 +57,8 @@ impl World {
 }
 
 impl Node {
-    /// Raises the flush version of `databases` in the node's topology. Returns whether the topology was
-    /// persisted.
+    /// Raises the flush version of `databases` in the node's topology. Returns whether the changed topology
+    /// was persisted.
     pub(crate) fn raise_flush_versions(
         &mut self,
         env: &mut Env,

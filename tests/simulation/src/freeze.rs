@@ -15,12 +15,12 @@ use crate::world::World;
 
 /// When the first freeze begins.
 const FIRST_FREEZE_AT: Micros = 10 * SECOND;
-/// The duration of a freeze: too short for gossip to mark a node down.
+/// The duration of a freeze. Even the longest one is too short for gossip to mark a node as down.
 const FREEZE_DURATION: std::ops::Range<Micros> = 500 * MS..12 * SECOND;
 /// The fault-free time between two freezes.
 const FREEZE_GAP: std::ops::Range<Micros> = 4 * SECOND..8 * SECOND;
-/// How long the cluster may take to detect a freeze. An operation that starts later must succeed if a
-/// responsive node can serve it.
+/// How long the cluster may take to detect a freeze. An operation that starts more than this long into a
+/// freeze must succeed if a responsive node can serve it.
 const DETECTION_TIME_MAX: Micros = SECOND;
 /// How long a partitioned node may take to reconnect after a thaw. During this time, the node may already
 /// receive requests as a primary although it cannot reach the other replicas yet, so operations may fail.
@@ -47,7 +47,7 @@ pub struct FreezeReport {
     pub done: u64,
     /// The number of failed operations that started before a freeze or during its first second.
     pub failed_initially: u64,
-    /// The number of operations that failed just after a freeze ended.
+    /// The number of operations that failed within `RECONNECT_TIME_MAX` after a freeze had ended.
     pub failed_after_thaw: u64,
     /// Descriptions of the operations that failed at any other time.
     pub failed_otherwise: Vec<String>,
@@ -56,11 +56,11 @@ pub struct FreezeReport {
     pub latency_us_max: u64,
 }
 
-/// Freezes one node or link after another in a cluster of `nodes` nodes for two simulated minutes, using
-/// `seed`.
+/// Runs a cluster of `nodes` nodes for two simulated minutes, and freezes one node or link after another.
+/// `seed` determines all random choices.
 ///
-/// # Errors
-/// [`SeedFailure`] if a checker finds a violation, such as a duplicated increment or a lost acknowledged one.
+/// # Errors [`SeedFailure`] if a checker finds a violation, such as an increment that was applied twice, or
+/// one that was acknowledged but lost.
 pub fn freeze(seed: u64, nodes: usize) -> Result<FreezeReport, SeedFailure> {
     let mut world = World::new(RunPlan::for_freeze(seed, nodes));
     world.env.queue.after(FIRST_FREEZE_AT, crate::event::Event::Fault(FaultEvent::Freeze));
@@ -138,8 +138,8 @@ impl fmt::Display for FreezeReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
-            "{} freezes: {} operations done, {} failed in the first second, {} just after a thaw, {} otherwise; maximum latency \
-             {} ms",
+            "{} freezes: {} operations completed, {} failed at the start of a freeze, {} failed just after \
+             the end of a freeze, {} failed at other times; maximum latency {} ms",
             self.freezes,
             self.done,
             self.failed_initially,

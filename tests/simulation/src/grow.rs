@@ -1,5 +1,5 @@
-//! The `--grow` scenario: a sixth of a large cluster's nodes join at once, and the network is partitioned in
-//! half during the ring transition.
+//! The `--grow` scenario: many nodes (a sixth of the final number) join a large cluster at once, and the
+//! network is partitioned in half during the ring transition.
 
 use std::fmt;
 
@@ -18,8 +18,8 @@ use crate::world::World;
 const JOIN_AT: Micros = 20 * SECOND;
 /// The duration of the partition.
 const PARTITION_DURATION: Micros = 60 * SECOND;
-/// How long the scenario waits for the ring transition to reach its `bridge` step, and then again for it to
-/// complete.
+/// How long the scenario waits for the ring transition to reach its last step, `bridge`, in which requests
+/// need a joint quorum. The scenario then waits up to the same time again for the transition to complete.
 const STEP_TIME_MAX: Micros = 15 * MINUTE;
 
 /// The result of the scenario.
@@ -27,9 +27,10 @@ const STEP_TIME_MAX: Micros = 15 * MINUTE;
 pub struct GrowReport {
     /// The report of the whole run.
     pub run: SimulationReport,
-    /// How many nodes there were before, and how many joined.
+    /// The number of nodes that owned the ring before the transition, and the number that joined.
     pub nodes: (usize, usize),
-    /// Seconds from the join request until all nodes use the new ring, including the partition.
+    /// The number of seconds from the join request until all nodes used the new ring. This period includes
+    /// the partition.
     pub seconds: u64,
     /// The mean number of Paxos messages that a node sent during the transition.
     pub paxos_messages: f64,
@@ -39,10 +40,9 @@ pub struct GrowReport {
     pub gossip_bytes: f64,
 }
 
-/// Grows a cluster to `nodes` nodes, using `seed`.
+/// Grows a cluster to `nodes` nodes. `seed` determines all random choices.
 ///
-/// # Errors
-/// [`SeedFailure`] if a checker finds a violation, or the ring does not change.
+/// # Errors [`SeedFailure`] if a checker finds a violation, or the ring transition does not complete in time.
 pub fn grow(seed: u64, nodes: usize) -> Result<GrowReport, SeedFailure> {
     let mut world = World::new(RunPlan::for_grow(seed, nodes));
     let owners = world.plan.owners;
@@ -74,9 +74,9 @@ pub fn grow(seed: u64, nodes: usize) -> Result<GrowReport, SeedFailure> {
 }
 
 impl World {
-    /// Runs the simulation until `is_reached` returns `true` for every running node. Its arguments are the
-    /// step of that node's ring transition (`None` if there is no transition) and the number of owners of
-    /// that node's ring.
+    /// Runs the simulation until `is_reached` returns `true` for every running node. `is_reached` receives
+    /// the step of the node's ring transition (`None` if there is no transition) and the number of owners in
+    /// the node's ring.
     fn run_until_ring(
         &mut self,
         is_reached: impl Fn(Option<TransitionPhase>, usize) -> bool,
@@ -102,8 +102,9 @@ impl fmt::Display for GrowReport {
         let GrowReport { run, nodes, seconds, paxos_messages, topology_bytes, gossip_bytes } = self;
         writeln!(
             f,
-            "{} nodes grew by {} in {seconds} s, including a partition of {} s; each node sent {paxos_messages:.1} Paxos \
-             messages, {:.1} kB of topology documents, and {gossip_bytes:.1} bytes of gossip per member and second",
+            "a cluster of {} nodes grew by {} in {seconds} s, including a partition of {} s; on average, \
+             each node sent {paxos_messages:.1} Paxos messages, {:.1} kB of topology documents, and \
+             {gossip_bytes:.1} bytes of gossip per second for each member",
             nodes.0,
             nodes.1,
             PARTITION_DURATION / SECOND,

@@ -11,7 +11,7 @@ use gyre_storage::{KeyRef, Version};
 use crate::checkers::{ElementLowerBound, LowerBound, SiblingLowerBound};
 use crate::queue::{Micros, SECOND};
 
-/// The workload of a key, which determines its invariants.
+/// Which operations clients run on a key. This determines the invariants that are checked for the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum KeyKind {
     /// Blind writes, deletions and reads.
@@ -32,7 +32,7 @@ pub(crate) enum KeyKind {
     Set,
     /// A list that is nearly empty: elements are pushed and popped.
     Queue,
-    /// All operations.
+    /// Operations of every kind, on the same key.
     Mixed,
 }
 
@@ -82,7 +82,7 @@ pub(crate) enum Action {
     Set {
         ttl_ms: Option<u64>,
     },
-    /// A blind deletion.
+    /// A deletion that does not read the key first, and is therefore a blind write.
     Delete,
     /// INCRBY.
     Increment {
@@ -148,7 +148,7 @@ pub(crate) enum OperationStatus {
     Pending,
     /// The operation succeeded.
     Done,
-    /// A read-modify-write had no effect, because of the value that it read.
+    /// A read-modify-write succeeded without writing anything, for example a SET NX of a key that exists.
     NoEffect,
     /// Too few replicas were alive; nothing was sent.
     Unavailable,
@@ -185,7 +185,8 @@ pub(crate) struct Operation {
     /// The oldest version and the lowest counter value that the operation may observe, given the operations
     /// that had ended before it started.
     pub(crate) lower_bound: LowerBound,
-    /// If the operation is a blind write, its version must be greater than this previously acknowledged one.
+    /// The version of a write that was acknowledged before the operation started. If the operation is a blind
+    /// write, its version must be greater.
     pub(crate) must_supersede: Version,
     /// This version and all older ones were deleted by a flush before the operation started, so the operation
     /// must not observe them.
@@ -197,10 +198,10 @@ pub(crate) struct Operation {
     /// Whether only the key's own replicas count toward the operation's quorum, so that the quorum overlaps
     /// with those of other such operations.
     pub(crate) has_strict_quorum: bool,
-    /// Whether a replica of the key lost rows while the operation ran, so that the operation's result
-    /// guarantees nothing.
+    /// Whether a replica of the key lost rows while the operation ran, so that the checkers draw no
+    /// conclusions from the operation's result.
     pub(crate) is_tainted: bool,
-    /// Whether the client has stopped waiting.
+    /// Whether the client has timed out and stopped waiting for the outcome.
     pub(crate) is_abandoned: bool,
     /// Whether the operation was executed a second time after it timed out. Only the planted bug
     /// `Mutation::ForwardedTwice` (a deliberate defect that tests the checkers) does that.
@@ -208,8 +209,8 @@ pub(crate) struct Operation {
 }
 
 impl Operation {
-    /// Records that the operation may have used fallbacks. It then need not observe other operations, and
-    /// they need not observe it.
+    /// Records that the operation may have used fallbacks. Its quorum then need not overlap any other, so the
+    /// operation need not observe earlier writes, and later operations need not observe its result.
     pub(crate) fn mark_sloppy(&mut self) {
         self.has_strict_quorum = false;
         (self.lower_bound, self.flush_version) = (LowerBound::default(), Version::ZERO);
@@ -226,7 +227,7 @@ impl Operation {
 #[derive(Default)]
 pub(crate) struct History {
     operations: Vec<Operation>,
-    /// The operations that have not ended.
+    /// The tags of the operations that have not ended.
     pending: BTreeSet<u64>,
 }
 
@@ -278,7 +279,8 @@ impl History {
         &mut self.operations[tag.0 as usize]
     }
 
-    /// The operation that wrote `version` of `key`, as far as it is known.
+    /// The operation that wrote `version` of `key`, or `None` if no write in the history is known to have
+    /// that version.
     pub(crate) fn writer(&self, key: usize, version: Version) -> Option<&Operation> {
         let is_writer = |operation: &&Operation| {
             operation.key == key && !operation.action.is_read() && operation.version == Some(version)

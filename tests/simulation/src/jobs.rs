@@ -18,7 +18,8 @@ use crate::mutation::{Distortion, Mutation};
 use crate::node::{Node, Process, node_id};
 use crate::queue::Micros;
 
-/// Under `Mutation::TreeMissesLeaf`, one slot in this many has a Merkle tree that omits all its keys.
+/// Under `Mutation::TreeMissesLeaf`, the Merkle tree of every Nth slot omits all keys of that slot. This
+/// constant is N.
 const OMITTED_SLOT_STRIDE: Slot = 4;
 
 impl Node {
@@ -60,8 +61,8 @@ impl Process {
                 }
                 result
             }
-            // While the run has anti-entropy disabled, report that no slot is marked for repair. A marked
-            // slot would otherwise start a session.
+            // While anti-entropy is disabled, report that no slot is marked for repair, because the control
+            // plane would start an anti-entropy session for a marked slot.
             StorageJob::ReadMarks if env.repair_interval.is_none() => JobResult::MarksRead(Ok(Vec::new())),
             StorageJob::Repair { work_id, work } => {
                 let replica = InstrumentedStore { store, env: RefCell::new(env), stored: RefCell::default() };
@@ -129,8 +130,8 @@ fn purge_by_age(store: &Store, env: &mut Env, wall: UnixMillis) {
 }
 
 impl Distortion {
-    /// Planted bug: restores the older rows of the keys just purged from `slot`, as if only their tombstones
-    /// were removed.
+    /// Planted bug: restores the older rows of the keys just purged from `slot`, as if tombstone GC had
+    /// removed only their tombstones.
     fn restore_older_rows(&mut self, store: &Store, slot: Slot) {
         let Distortion::OldValuesKept(old_values) = self else { return };
         for (name, record) in old_values.iter() {
@@ -145,8 +146,8 @@ impl Distortion {
     }
 }
 
-/// A node's store as anti-entropy sees it. This wrapper checks each received row against the journal of all
-/// rows ever created, and injects `Mutation::TreeMissesLeaf`.
+/// The wrapper through which anti-entropy accesses a node's store. It checks that each received row is in the
+/// *journal* (the checkers' list of all rows ever created), and injects `Mutation::TreeMissesLeaf`.
 struct InstrumentedStore<'a> {
     store: &'a Store,
     env: RefCell<&'a mut Env>,
@@ -182,7 +183,7 @@ impl ReplicaStore for InstrumentedStore<'_> {
     }
 }
 
-/// The parts of `range` that the planted Merkle tree bug omits.
+/// The subranges of `range` that Merkle digests omit under `Mutation::TreeMissesLeaf`.
 fn omitted_ranges(range: PrefixRange) -> Vec<PrefixRange> {
     let slots = (0..SLOTS).filter(|slot| slot % OMITTED_SLOT_STRIDE == 1);
     let parts = slots.map(|slot| {

@@ -16,8 +16,8 @@ use crate::network::WORKERS;
 use crate::shell::SimShell;
 use crate::world::World;
 
-/// The tag (the operation number) that all scans and counts use. No operation on a key has this tag. They can
-/// share it because only one scan or count is in flight at a time.
+/// The tag (the operation number) that all scans and counts use. No operation on a key has this tag. One tag
+/// is enough, because only one scan or count is in flight at a time.
 pub(crate) const KEYSPACE_TAG: Tag = Tag(1 << 61);
 /// A key whose expiry time is within this margin of the current time may or may not be found, because the
 /// nodes' clocks differ slightly.
@@ -63,8 +63,9 @@ impl World {
         self.plan.keys.iter().enumerate().filter(is_live).map(|(_, key)| name_to_string(&key.name)).collect()
     }
 
-    /// Scans database `db` in small pages, each through a random node, and returns the key names. The
-    /// replicas have converged, so they agree on which keys are live.
+    /// Scans database `db` in small pages, and returns the key names. Each page is requested from a random
+    /// node at a random consistency level. That must not affect the result, because the replicas have
+    /// converged.
     fn scan(&mut self, db: u8) -> Result<Vec<String>, String> {
         let (mut found, mut from) = (Vec::new(), 0);
         loop {

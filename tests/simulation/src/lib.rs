@@ -4,10 +4,10 @@
 //! is asserted.
 //!
 //! [`run_seed`] runs one seed. It derives the run's parameters, called the *plan*, from the seed, and builds
-//! a *world* from them: the clients, the network and the nodes. Each node has a disk, a clock and possibly a
-//! running process. All events go through one queue, and the same seed produces the same events. Each
-//! operation has a unique number, its *tag*, and every value that an operation writes contains its tag. A
-//! *planted bug* ([`Mutation`]) is a deliberate defect that tests the checkers.
+//! a *world* from that plan: the clients, the network and the nodes. Each node has a disk, a clock and
+//! possibly a running process. All events go through one queue, and the same seed produces the same events.
+//! Each operation has a unique number, its *tag*, and every value that an operation writes contains its tag.
+//! A *planted bug* ([`Mutation`]) is a deliberate defect that tests the checkers.
 
 #![expect(
     clippy::indexing_slicing,

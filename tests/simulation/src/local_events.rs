@@ -1,4 +1,5 @@
-//! Handlers for the local events of a node and its workers: timers and disk completions.
+//! Handlers for the local events of a node and its workers: timers that are due, and disk operations that
+//! have completed.
 
 use gyre_cluster::control::ControlInput;
 use gyre_cluster::message::{Reason, ScanRange};

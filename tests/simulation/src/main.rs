@@ -21,7 +21,8 @@ struct Arguments {
     threads: usize,
     options: SimulationOptions,
     scenario: Option<Scenario>,
-    /// Whether to continue after a failing seed instead of stopping. The seeds then run on a single thread.
+    /// Whether to continue after a failing seed instead of stopping. With this option, all seeds run on a
+    /// single thread.
     keep_going: bool,
 }
 
@@ -64,7 +65,7 @@ fn main() -> ExitCode {
             let minutes = started.elapsed().as_secs_f64() / 60.0;
             println!("{report}");
             println!(
-                "{:.1} simulated hours per minute ({minutes:.2} minutes elapsed)",
+                "{:.1} simulated hours per minute of real time ({minutes:.2} minutes elapsed)",
                 report.hours / minutes
             );
             ExitCode::SUCCESS

@@ -1,6 +1,6 @@
-//! How a process stores its topology and exchanges it with other nodes, and how members expire. The other
-//! nodes reject connections from an expired member. That member thereby learns that it has expired, and
-//! rejoins with an empty store.
+//! How a process stores its topology and exchanges it with other nodes, and how members expire. When an
+//! expired member tries to connect to another node, that node rejects the connection. The member thereby
+//! learns that it has expired, and rejoins with an empty store.
 
 use std::sync::Arc;
 
@@ -76,7 +76,7 @@ impl Node {
         topology.is_some_and(|topology| topology.is_expired(node_id(peer), env.incarnations[peer]))
     }
 
-    /// Expires the member that `vote` names, so that the cluster proceeds without its data.
+    /// Marks the member that `vote` names as expired, so that tombstone GC no longer waits for it.
     pub(crate) fn expire_member(&mut self, env: &mut Env, vote: ExpiryVote) {
         let Some(process) = &self.process else { return };
         let mut topology = process.topology.clone();
@@ -167,7 +167,7 @@ impl Node {
         }
     }
 
-    /// The state with which this node rejoins, or `None` if it has not expired.
+    /// The state with which this node rejoins, or `None` if it is not an expired member or has no process.
     fn rejoin_state(&self, env: &Env) -> Option<RejoinState> {
         let process = self.process.as_ref().filter(|_| self.is_expired_member(env, self.index))?;
         let mut topology = process.topology.clone();
@@ -177,7 +177,8 @@ impl Node {
         Some(RejoinState { incarnation, clock: process.hlc.now(), topology })
     }
 
-    /// Initializes the stopped node's empty store for its next incarnation.
+    /// Writes the topology, the incarnation number and the clock's timestamp to the stopped node's empty
+    /// store, so that its next process starts with them.
     fn reset_for_rejoin(&mut self, RejoinState { incarnation, clock, topology }: &RejoinState) {
         self.incarnation = incarnation - 1;
         self.with_store(|store| {
@@ -193,9 +194,9 @@ impl Node {
 }
 
 impl World {
-    /// Whether a connection attempt from node `owner` to node `peer` fails because one of them considers the
-    /// other an expired member. If `peer` considers `owner` expired, the two exchange their topologies, so
-    /// that `owner` learns of its expiry.
+    /// Whether a connection attempt from node `owner` (the node that opens the link) to node `peer` fails
+    /// because one of them considers the other an expired member. If `peer` considers `owner` expired, the
+    /// two exchange their topologies, so that `owner` learns that it has expired.
     pub(crate) fn rejects_connection(&mut self, owner: usize, peer: usize) -> bool {
         let is_expired = self.nodes[peer].is_expired_member(&self.env, owner);
         if is_expired {

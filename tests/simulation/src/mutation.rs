@@ -17,11 +17,11 @@ use gyre_storage::{Hlc, KeyRef, Record};
 pub enum Mutation {
     /// A replica acknowledges a row before its batch has reached the disk.
     AckBeforeApply,
-    /// A read whose replicas disagree replies without repairing the remote replicas.
+    /// A read whose replicas disagree returns its result without repairing the replicas on other nodes.
     NoReadRepair,
     /// A replica returns the row that arrived last instead of the one with the greatest version.
     ArrivalOrder,
-    /// A node ignores the hybrid logical clock timestamps on messages.
+    /// A node does not advance its hybrid logical clock to the timestamps of the messages that it receives.
     ClockNotMerged,
     /// A node keeps serving the first record that it read for a key, ignoring later writes.
     StaleCache,
@@ -33,9 +33,11 @@ pub enum Mutation {
     HintDroppedEarly,
     /// A node assigns timestamps from its own wall clock, regardless of its peers' clocks.
     OwnClockTrusted,
-    /// A starting process does not resume from its clock mark, the persisted upper bound of its clock.
+    /// A starting process does not advance its hybrid logical clock to the *clock mark*: the persisted upper
+    /// bound on the timestamps that the previous process has used.
     ClockMarkForgotten,
-    /// The expiry sweeper deletes expired keys by creating new tombstones with its own versions.
+    /// The expiry sweeper deletes expired keys by creating tombstones with new versions, instead of with the
+    /// versions of the expired values.
     SweepAssignsVersions,
     /// The Merkle trees of some slots omit all keys.
     TreeMissesLeaf,
@@ -44,11 +46,13 @@ pub enum Mutation {
     DirtyMarkLost,
     /// A node that has lost its disk reuses an earlier actor ID for counter cells.
     ActorReused,
-    /// The causal context returned to a client also covers slightly later writes.
+    /// The causal context returned to a client covers not only the writes that the client has seen, but also
+    /// slightly later ones.
     ContextTooWide,
     /// A write with a causal context supersedes no sibling.
     ContextIgnored,
-    /// An increment whose primary does not reply is resent to the next primary.
+    /// An increment whose primary does not reply is sent again after the timeout, so that it may be applied
+    /// twice.
     ForwardedTwice,
     /// A primary executes a forwarded request even after its deadline.
     DeadlineIgnored,
@@ -75,7 +79,7 @@ pub enum Mutation {
     /// After a primary failover, the new primary executes the read-modify-write even if it was already
     /// applied.
     FailoverRunsTwice,
-    /// Key locks provide no mutual exclusion.
+    /// Locking a key always succeeds at once, even if another operation holds the lock.
     KeysUnlocked,
     /// During a ring transition, requests go only to the old owners, instead of to both the old and the new
     /// ones.
@@ -94,7 +98,8 @@ pub enum Mutation {
     IntentLostInCrash,
     /// A participant drops its intent when it considers the coordinator failed.
     IntentDropped,
-    /// A coordinator keeps waiting for a majority after a participant's rejection has made one impossible.
+    /// A transaction's coordinator keeps waiting for a majority of the participants to prepare, although so
+    /// many have rejected the transaction that no majority is possible.
     RejectionIgnored,
     /// When the coordinator of a transaction fails, the transaction's keys stay blocked for five seconds.
     RecoveryDelayed,
@@ -206,9 +211,11 @@ impl Mutation {
         }
     }
 
-    /// The context that the client receives from a read that returned `context`.
+    /// The causal context that the client receives when a read has returned `context`. It differs from
+    /// `context` only if `mutation` is one of the bugs that affect contexts.
     pub(crate) fn distort_context(mutation: Option<Mutation>, context: CausalContext) -> CausalContext {
-        // The event number in a `Dot` is a timestamp, so this widens a context by 500 ms.
+        // A `Dot` identifies one write by its actor and an event number, which is a timestamp. Adding this
+        // value makes a context also cover the writes of the following 500 ms.
         const EXTRA_EVENTS: u64 = Hlc::from_millis(500).0;
         match mutation {
             Some(Mutation::ContextIgnored) => CausalContext::default(),
@@ -223,7 +230,8 @@ impl Mutation {
         }
     }
 
-    /// The level that is actually requested when a client asks for `level`.
+    /// The consistency level that the coordinator uses when a client asks for `level`. It is one step lower
+    /// under [`Mutation::QuorumOffByOne`].
     pub(crate) fn distort_level(mutation: Option<Mutation>, level: Consistency) -> Consistency {
         match (mutation, level) {
             (Some(Mutation::QuorumOffByOne), Consistency::All) => Consistency::Quorum,

@@ -6,11 +6,11 @@
 //! a delay of all later messages. There is no ordering between links. Unlike TCP, the network may also
 //! deliver a second copy of a message, late and out of order, and the receiver must tolerate that. Requests
 //! that are not idempotent are never duplicated: for example, a read-modify-write, the prepare request of a
-//! transaction, or a Paxos ballot.
+//! transaction, or a Paxos request that asks for a promise or a vote.
 //!
-//! One direction between two nodes can be blocked, and a single link can be frozen. Messages sent meanwhile
-//! are *stalled*: they are queued, as in a socket buffer, and delivered when the fault ends, unless the owner
-//! has closed the link by then.
+//! A fault can *block* all messages from one node to another, or *freeze* a single link so that it delivers
+//! nothing. Messages sent meanwhile are *stalled*: they are queued, as in a socket buffer, and delivered when
+//! the fault ends, unless the owner has closed the link by then.
 
 use std::collections::VecDeque;
 
@@ -111,13 +111,14 @@ pub(crate) struct NetworkConditions {
 
 #[derive(Default)]
 struct Link {
-    /// The number of the current connection, or 0 while the link is down. Each reconnect gets a new number.
+    /// The number that identifies the current connection, or 0 while the link is down. Each reconnect gets a
+    /// new number.
     connection: u32,
     /// From the owner to the peer.
     outbound: Direction,
     /// From the peer to the owner.
     inbound: Direction,
-    /// Whether the peer has closed the link. The owner does not know that yet.
+    /// Whether the peer has closed the link. The owner notices that only later.
     is_closed_at_peer: bool,
     stall_detector: StallDetector,
     /// Whether this link delivers nothing. The other links between the same nodes are not affected.
@@ -163,7 +164,8 @@ pub(crate) struct Network {
     /// For each direction between two nodes, the number of faults that currently block it. Indexed by
     /// `from * nodes + to`.
     blocks: Vec<u16>,
-    /// The latency multiplier of each direction.
+    /// The factor by which the latency is multiplied in each direction between two nodes. Indexed like
+    /// `blocks`.
     slowdown: Vec<u16>,
 }
 
@@ -231,7 +233,8 @@ impl Network {
     }
 
     /// For planted bugs (deliberate defects that test the checkers): makes worker `from` receive an
-    /// acknowledgment of `request` that node `to` never sent. Returns whether their link is open.
+    /// acknowledgment of `request` that node `to` never sent. Returns whether the worker's link to `to` is
+    /// open.
     pub(crate) fn forge_response(
         &mut self,
         queue: &mut Queue<Event>,
@@ -308,7 +311,7 @@ impl Network {
     }
 
     /// Returns an arriving packet if it can be delivered. If its direction is blocked or its link is frozen,
-    /// the packet is queued.
+    /// the packet is queued until the fault ends, or dropped if it is a duplicate.
     pub(crate) fn try_deliver(
         &mut self,
         queue: &mut Queue<Event>,
@@ -444,12 +447,12 @@ impl Network {
         link.inbound.last_arrival_at
     }
 
-    /// Whether a link is open, as its owner sees it.
+    /// Whether the owner of `link` considers it open. The peer may already have closed it.
     pub(crate) fn is_open(&self, link: LinkIndex) -> bool {
         self.links[link.0 as usize].connection != 0
     }
 
-    /// Whether every worker of `owner` has a link to `peer`, or none has.
+    /// Whether either all or none of the workers of node `owner` have a link to `peer`.
     pub(crate) fn are_worker_links_consistent(&self, owner: usize, peer: usize) -> bool {
         let has_link =
             |worker| self.is_open(LinkIndex::of(WorkerAddress { node: owner, worker }, peer, self.nodes));
@@ -464,7 +467,7 @@ impl Network {
     }
 
     /// Closes a link if its connection is still `connection`. Messages in flight are lost, and the owner
-    /// reconnects. Returns whether the link was closed.
+    /// reconnects after a random delay. Returns whether the link was closed.
     pub(crate) fn disconnect(
         &mut self,
         queue: &mut Queue<Event>,
@@ -485,7 +488,7 @@ impl Network {
         queue.after(random.within(REDIAL_DELAY), Event::Dial { link });
     }
 
-    /// The open links that `node` owns, with their connections.
+    /// The open links that `node` owns, each with the number that identifies its current connection.
     pub(crate) fn links_of(&self, node: usize) -> Vec<(LinkIndex, u32)> {
         let peers = (0..self.nodes).filter(|&peer| peer != node);
         let links = peers.flat_map(|peer| {
@@ -494,8 +497,8 @@ impl Network {
         links.filter_map(|link| Some((link, self.connection(link)?))).collect()
     }
 
-    /// Handles a stop of `node`. Its own links close immediately, and the owners of links to it detect the
-    /// failure within `detection_time_max`.
+    /// Handles the end of the process of `node`. The links that `node` owns close immediately, and the owners
+    /// of the links to `node` detect the failure within `detection_time_max`.
     pub(crate) fn node_stopped(
         &mut self,
         queue: &mut Queue<Event>,
@@ -519,7 +522,7 @@ impl Network {
         }
     }
 
-    /// The number of the current connection of `link`, or `None` if the link is down.
+    /// The number that identifies the current connection of `link`, or `None` if the link is down.
     pub(crate) fn connection(&self, link: LinkIndex) -> Option<u32> {
         Some(self.links[link.0 as usize].connection).filter(|&connection| connection != 0)
     }

@@ -36,10 +36,10 @@ use crate::queue::{MS, Micros, SECOND};
 use crate::shell::SimShell;
 use crate::time_check::TimeCheck;
 
-/// How often a node syncs under `everysec`.
+/// How often a node syncs its disk under `appendfsync everysec`.
 pub(crate) const SYNC_INTERVAL: Micros = SECOND;
 
-/// The key of the metadata record that counts the node's starts.
+/// The key of the metadata record that holds the node's incarnation number, which grows with each start.
 pub(crate) const META_INCARNATION: &str = "incarnation";
 /// Coordinators treat a record as large if it has more bytes than this. The value is low, so that some
 /// simulated sets and queues exercise the code for large records.
@@ -59,16 +59,18 @@ pub(crate) struct Node {
     /// The node's latest incarnation number, as the other nodes know it from the topology.
     pub(crate) incarnation: u64,
     pub(crate) process: Option<Process>,
-    /// The end of the [startup delay](Store::startup_delay) of a process that is about to start.
+    /// When the process that is about to start may do so. It first waits for its [startup
+    /// delay](Store::startup_delay), so that the wall clock can catch up with the timestamps that the
+    /// previous process may have used.
     starts_at: Option<Micros>,
     pub(crate) is_paused: bool,
     /// Whether the simulation has detected that the store has failed.
     pub(crate) is_failure_detected: bool,
     /// The events that arrived while the node was paused.
     pub(crate) backlog: Vec<Event>,
-    /// The latency multiplier of the disk.
+    /// The factor by which the disk's latency is multiplied. It is 1 for a healthy disk.
     pub(crate) disk_slowdown: u64,
-    /// The latest wall-clock time that the node has used so far, in Unix milliseconds.
+    /// The highest wall-clock time that the node has used so far, in Unix milliseconds.
     pub(crate) latest_wall_ms: u64,
 }
 
@@ -96,7 +98,8 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// The ID that keeps the list elements that this process pushes distinct from those of other processes.
+    /// The *writer ID*, with which this process marks the list elements that it pushes, so that they are
+    /// distinct from the elements that other processes push.
     pub(crate) fn writer_id(&self) -> u64 {
         self.writer_id.load(Ordering::Relaxed)
     }
@@ -208,7 +211,7 @@ impl Node {
         let now = env.queue.now();
         hlc.set_offset(self.clock.read_us(now).cast_signed() - now.cast_signed());
         // The real server picks a random actor ID. The simulation derives one from the node ID and the
-        // incarnation number instead, so that it also differs on every start.
+        // incarnation number instead, so that the ID still differs on every start, but is reproducible.
         let actor_seed =
             if env.mutation == Some(Mutation::ActorReused) { stored_incarnation } else { incarnation };
         let actor = (murmur3_128(&[id.0.to_be_bytes(), actor_seed.to_be_bytes()].concat()) >> 64) as u64;
@@ -298,8 +301,8 @@ impl Node {
         env.queue.after(delay, event);
     }
 
-    /// Stops the process, keeping all data written to the OS. Returns the events that were queued while it
-    /// was paused.
+    /// Stops the process. All data that it has passed to the operating system survives. Returns the events
+    /// that were queued while it was paused.
     pub(crate) fn stop(&mut self) -> Vec<Event> {
         self.generation += 1;
         self.process = None;
@@ -313,8 +316,8 @@ impl Node {
         self.disk.set_cold(has_cold_disk);
     }
 
-    /// The monotonic time and the wall-clock time on this node at the simulated time `now`. A running process
-    /// corrects the machine's wall clock if that disagrees with its peers' clocks.
+    /// The monotonic time and the wall-clock time on this node at the simulated time `now`. If the machine's
+    /// wall clock disagrees with the peers' clocks, a running process uses the cluster time instead.
     pub(crate) fn now(&mut self, now: Micros) -> Now {
         let mono = MonoMicros(now);
         let wall = self.process.as_ref().map(|process| process.hlc.at(mono).wall);
@@ -502,7 +505,7 @@ fn lose_hints(store: &Store) {
 /// Increments and persists the node's incarnation number, as the server does. Starts from the stored number
 /// or from `known_to_peers`, whichever is greater; in a real cluster, peers report that number to a node that
 /// has lost its disk. Returns the new incarnation number, and the one that would result from the stored
-/// number alone. Returns `None` if the disk fails.
+/// number alone, which only [`Mutation::ActorReused`] uses. Returns `None` if the disk fails.
 fn next_incarnation(store: &Store, known_to_peers: u64) -> Option<(u64, u64)> {
     let last = store
         .meta_get(META_INCARNATION)

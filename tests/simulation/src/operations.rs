@@ -26,8 +26,8 @@ use crate::workload::{self, PlannedOperation};
 use crate::world::World;
 
 /// The maximum duration of an operation on a node that is not paused. It is the timeout of a
-/// read-modify-write that is forwarded to its primary, plus a margin. The time starts again if another node
-/// takes over the operation, because the primary has failed over or has rejected it.
+/// read-modify-write that is forwarded to its primary, plus a margin. An operation is allowed this much time
+/// again if another node takes it over, after a failover or after the primary has rejected it.
 pub(crate) const OPERATION_TIME_MAX: Micros = 2_600 * MS;
 /// The timeout for the reads, scans and counts that the simulation itself runs in its final checks. It is
 /// long because a scan visits the ranges of the ring one after another.
@@ -212,8 +212,8 @@ impl World {
         }
     }
 
-    /// Checks the timing parts of invariants 10 and 12 (`docs/simulation.md`): operations end in time, and
-    /// succeed once the cluster has recovered.
+    /// Checks that the operation has ended in time (invariant 10 in `docs/simulation.md`), and that it has
+    /// succeeded if it started after the cluster had recovered (invariant 12).
     fn check_timing(&self, operation: &Operation) -> Result<(), String> {
         let (Some(started_at), Some(ended_at)) = (operation.started_at, operation.ended_at) else {
             return Ok(());
@@ -229,8 +229,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks invariant 12: a sloppy read or blind write is rejected only if its coordinator knows of fewer
-    /// live nodes than the consistency level requires.
+    /// Checks invariant 12 in `docs/simulation.md`: a sloppy read or blind write is rejected only if its
+    /// coordinator knows of fewer live nodes than the consistency level requires.
     fn check_available(&self, operation: &Operation) -> Result<(), String> {
         let is_sloppy = operation.levels.quorum_mode == QuorumMode::Sloppy && !operation.action.is_rmw();
         if operation.status != OperationStatus::Unavailable || !is_sloppy || self.plan.has_ring_changes {
@@ -263,7 +263,7 @@ impl World {
         let level = Mutation::distort_level(self.env.mutation, level);
         if alive >= level.needed(replicas) {
             return Err(format!(
-                "an operation was rejected although its coordinator knew {alive} live nodes\n{operation}"
+                "an operation was rejected although its coordinator knew of {alive} live nodes\n{operation}"
             ));
         }
         Ok(())
@@ -358,7 +358,7 @@ fn start_operation(
     };
     let tag = operation.tag;
     let expiry = operation.expiry_ms.map(UnixMillis);
-    let marker_of = |holder: Tag| marker(holder.0).into_bytes();
+    let marker_of = |writer: Tag| marker(writer.0).into_bytes();
     let mut commands = Vec::new();
     let rmw = match operation.action {
         Action::Get | Action::GetSiblings => {
@@ -374,15 +374,15 @@ fn start_operation(
             return shell.last_version;
         }
         Action::Release { holder } => {
-            let marker_of = marker_of(holder);
-            core.read_modify_write(shell, now, tag, key, &Rmw::DeleteIfEqual { value: &marker_of }, levels);
+            let expected = marker_of(holder);
+            core.read_modify_write(shell, now, tag, key, &Rmw::DeleteIfEqual { value: &expected }, levels);
             return None;
         }
         Action::Increment { delta } => Rmw::Add { delta },
         Action::Append => Rmw::Append { value, bytes_max: STRING_BYTES_MAX },
         Action::Acquire => {
-            // Strip the padding, because `Action::Release` deletes the lock only if its value equals the
-            // unpadded one.
+            // Strip the padding, because `Action::Release` deletes the lock only if the stored value equals
+            // the value without padding.
             let value = value.split(|&byte| byte == b'.').next().unwrap_or(value);
             let (condition, expiry) = (SetCondition::Nx, ExpiryChange::Clear);
             core.read_modify_write(

@@ -40,7 +40,8 @@ const REPAIR_TIME_MAX: Micros = 10 * 60 * SECOND;
 /// How long clients keep running after the cluster has recovered.
 const RUN_TIME_AFTER_RECOVERY: Micros = 3 * SECOND;
 /// How long tombstone GC may take to purge all tombstones, as a multiple of `tombstone-grace`. A tombstone
-/// must first be one grace period old, and a GC watermark advances by a third of the grace period at a time.
+/// must first be one grace period old, and then waits for the GC watermark, which advances in steps of a
+/// third of the grace period.
 const PURGE_GRACE_PERIODS_MAX: Micros = 3;
 /// How long the simulation waits for the operations and messages in flight to end. No operation takes longer.
 const DRAIN_TIME: Micros = 10 * SECOND;
@@ -71,7 +72,8 @@ impl World {
         match result {
             Ok(()) => Ok(self.report.clone()),
             Err(message) => Err(format!(
-                "at {:.6} s: {message}\n{} nodes, RF {}, {:?}, skew {} µs, faults {:?}\nlast operations on {} (replicas {:?}):\n{}",
+                "at {:.6} s: {message}\n{} nodes, replication factor {}, fsync policy {:?}, clock skew up \
+                 to {} µs, faults {:?}\nlast operations on {} (replicas {:?}):\n{}",
                 self.env.queue.now() as f64 / SECOND as f64,
                 self.plan.nodes,
                 self.plan.replication_factor,
@@ -186,7 +188,8 @@ impl World {
         String::new()
     }
 
-    /// Describes a hybrid logical clock that is so far ahead that another node rejects it.
+    /// Describes a node's hybrid logical clock that is so far ahead that another node rejects its timestamps.
+    /// Returns `None` if there is no such clock.
     fn describe_rejected_clock(&self, true_time: UnixMillis) -> Option<String> {
         let processes: Vec<_> = self.nodes.iter().filter_map(|node| node.process.as_ref()).collect();
         for observer in &processes {
@@ -206,7 +209,7 @@ impl World {
     }
 
     /// Describes the members that some node still lists as expired: either they have not rejoined, or that
-    /// node has not learned of it. Returns `None` if there are none.
+    /// node has not learned that they have rejoined. Returns `None` if there are none.
     fn describe_expired_members(&self) -> Option<String> {
         let processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
         let expired: BTreeSet<_> = processes.flat_map(|process| process.topology.expired_members()).collect();
@@ -238,9 +241,9 @@ impl World {
         Ok(())
     }
 
-    /// Runs periodic anti-entropy until every node has compared all its slots with their other replicas. Only
-    /// sessions that start after this call count, so that they see the rows that hinted handoff has
-    /// delivered.
+    /// Runs periodic anti-entropy until every node has compared each of its slots with the other replicas of
+    /// that slot. Only sessions that start after this call count, so that they see the rows that hinted
+    /// handoff has delivered.
     fn run_anti_entropy(&mut self) -> Result<(), String> {
         if self.env.repair_interval.is_none() {
             self.env.repair_interval = Some(REPAIR_INTERVAL);
@@ -364,8 +367,8 @@ impl World {
         Ok(())
     }
 
-    /// Reads every key at QUORUM and then at ALL, and checks that no write is missing that must have
-    /// survived. As a side effect, read repair updates every replica.
+    /// Reads every key at QUORUM and then at ALL, and checks that every write that is guaranteed to survive
+    /// is present. As a side effect, read repair updates every replica.
     fn read_all_keys(&mut self) -> Result<(), String> {
         for key in 0..self.plan.keys.len() {
             self.last_checked_key = key;
@@ -403,8 +406,8 @@ impl World {
         self.nodes.iter().for_each(|node| node.with_store(sweep));
     }
 
-    /// Checks invariant 6: all replicas of every key are equal, cell for cell, both in point reads and in a
-    /// full scan.
+    /// Checks invariant 6: all replicas of every key are equal, cell for cell, both in reads of single keys
+    /// and in a full scan.
     fn check_replicas_equal(&mut self) -> Result<(), String> {
         for (index, key) in self.plan.keys.iter().enumerate() {
             self.last_checked_key = index;
@@ -416,8 +419,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks that a node's incrementally maintained key count matches a full scan, after any pending recount
-    /// has finished.
+    /// Checks that the key count that a node's store maintains matches a full scan, whose result is
+    /// `entries`. If the store has marked some slots to be counted again, they are counted first.
     fn check_key_count(&self, node: &Node, entries: &[(u8, Vec<u8>, Record)]) -> Result<(), String> {
         let now = UnixMillis(true_time_ms(self.env.queue.now()));
         let (live, counts) = node
@@ -427,14 +430,14 @@ impl World {
                     record.apply_gc_watermark(gc_watermark.hidden).view(now).is_some()
                 };
                 let live = entries.iter().filter(is_live).count() as u64;
-                // The server does this incrementally in the background.
+                // The server counts such slots again in small steps, in the background.
                 while store.recount_step(now, usize::MAX)? {}
                 Ok::<_, StorageError>((live, store.count_keys(&SlotSet::all(), now)?))
             })
             .map_err(|error| error.to_string())?;
         let counted: u64 = counts.iter().map(|count| count.keys).sum();
         if counted != live {
-            return Err(format!("node {}: {live} live keys, {counted} counted", node.index));
+            return Err(format!("node {} has {live} live keys, but its key count is {counted}", node.index));
         }
         Ok(())
     }

@@ -25,9 +25,9 @@ pub struct SimulationOptions {
     pub hours: Option<f64>,
     /// The planted bug (a deliberate defect that tests the checkers) to enable.
     pub mutation: Option<Mutation>,
-    /// Whether to test tombstone GC, in a run with long node outages that lasts four hours by default.
+    /// Whether to test tombstone GC. Such a run has long node outages, and lasts four hours by default.
     pub has_tombstone_gc: bool,
-    /// Whether the ring changes.
+    /// Whether nodes join, leave or change their weight during the run.
     pub has_ring_changes: bool,
     /// Whether clients use client-side caching.
     pub has_client_caching: bool,
@@ -45,7 +45,7 @@ pub(crate) struct RunPlan {
     pub(crate) nodes: usize,
     /// The number of nodes that initially own the ring.
     pub(crate) owners: usize,
-    /// Whether the ring changes.
+    /// Whether nodes join, leave or change their weight during the run.
     pub(crate) has_ring_changes: bool,
     /// Whether clients use client-side caching.
     pub(crate) has_client_caching: bool,
@@ -57,12 +57,12 @@ pub(crate) struct RunPlan {
     pub(crate) mutation: Option<Mutation>,
     pub(crate) network_conditions: NetworkConditions,
     pub(crate) slow_commits_per_mille: u64,
-    /// Whether idle workers wake up periodically to check their links for stalls. In long runs and large
-    /// clusters, these checks would make up most of the events.
+    /// Whether idle workers wake up periodically to check their links for stalls. This is off in long runs
+    /// and large clusters, where these checks would make up most of the events.
     pub(crate) has_idle_ticks: bool,
     /// How often nodes sweep expired rows.
     pub(crate) sweep_interval: Micros,
-    /// The anti-entropy interval. `None` disables anti-entropy until the faults have ended.
+    /// The anti-entropy interval. `None` disables anti-entropy at least until the faults have ended.
     pub(crate) repair_interval: Option<Micros>,
     /// The tombstone grace period. `None` disables tombstone GC.
     pub(crate) grace: Option<Micros>,
@@ -70,21 +70,21 @@ pub(crate) struct RunPlan {
     pub(crate) flush_gap: Option<std::ops::Range<Micros>>,
     /// The possible durations of long node outages. Empty if there are none.
     pub(crate) outage_durations: Vec<Micros>,
-    /// Whether anti-entropy must make the replicas converge before the final reads can repair them.
+    /// Whether the final checks require anti-entropy alone to make all replicas equal, without read repair.
     pub(crate) ends_with_repair: bool,
     /// A reduced limit on the total size of a node's hints, so that anti-entropy has more rows to repair.
     pub(crate) hint_bytes_max: Option<u64>,
     pub(crate) fsync: FsyncPolicy,
     pub(crate) row_cache_bytes: usize,
-    /// Whether reads that miss the row cache must touch the disk.
+    /// Whether every read that misses the row cache has to wait for the disk, as if no data were in memory.
     pub(crate) has_cold_disk: bool,
-    /// The maximum wall clock skew, in microseconds.
+    /// The maximum initial offset of a wall clock from the true time, in microseconds.
     pub(crate) skew: Micros,
     pub(crate) keys: Vec<Key>,
     pub(crate) clients: usize,
     /// The maximum pause between the end of a client's operation and the start of its next one.
     pub(crate) think_time: Micros,
-    /// A client's reply timeout.
+    /// How long a client waits for a reply.
     pub(crate) client_timeout: Micros,
     /// Whether all operations are at QUORUM.
     pub(crate) is_quorum_only: bool,
@@ -120,7 +120,7 @@ const FAULT_DURATION_MAX: Micros = 4 * HOUR;
 
 /// The number of keys in a sparse plan: one with many keys, most of which are rarely accessed.
 const SPARSE_KEYS: usize = 120;
-/// The faults of a sparse plan. None of these faults may cause a hint to be lost.
+/// The faults of a sparse plan. The list includes only faults that cannot cause a hint to be lost.
 const SPARSE_FAULTS: [FaultKind; 6] = [
     FaultKind::Partitions,
     FaultKind::PairPartitions,
@@ -144,7 +144,8 @@ const RING_CHANGE_FAULTS: [FaultKind; 12] = [
     FaultKind::ClockDrifts,
     FaultKind::SlowDisks,
 ];
-/// The number of keys in a tombstone GC plan: enough that most stay deleted for the whole grace period.
+/// The number of keys in a tombstone GC plan: so many that a deleted key is rarely rewritten in the grace
+/// period.
 const TOMBSTONE_GC_KEYS: usize = 960;
 /// The database that is flushed periodically, in plans with flushes.
 pub(crate) const FLUSHED_DATABASE: u8 = 1;
@@ -215,7 +216,7 @@ impl RunPlan {
             network_conditions: network_conditions(&mut random, is_fault_free || is_sparse),
             slow_commits_per_mille: random.pick(&[0, 2, 20]),
             has_idle_ticks: !is_long && nodes <= IDLE_TICKS_NODES_MAX,
-            // A separate random stream, so that existing seeds keep their other parameters.
+            // Drawn from a separate generator, so that it does not affect the seed's other parameters.
             sweep_interval: Random::new(mix(seed ^ 0x7377_6565)).pick(&[200 * MS, SECOND, 10 * SECOND]),
             repair_interval,
             grace: None,
@@ -315,7 +316,7 @@ impl RunPlan {
         }
     }
 
-    /// The plan of a run with client-side caching, on few keys.
+    /// The plan of a run with client-side caching. It has only a few keys.
     pub(crate) fn for_client_caching(seed: u64, options: SimulationOptions) -> RunPlan {
         let plan = RunPlan::new(seed, options);
         let kinds = [KeyKind::Register, KeyKind::String, KeyKind::Register, KeyKind::Counter];
@@ -358,7 +359,7 @@ impl RunPlan {
             ..plan
         };
         match random.below(100) {
-            // One node at a time is killed or frozen, on a good network. Each node recovers before the next
+            // One node at a time is killed or paused, on a good network. Each node recovers before the next
             // one fails.
             0..30 => RunPlan {
                 transactions: settings(random.pick(&[QuorumMode::Strict, QuorumMode::Sloppy]), true),
@@ -431,7 +432,7 @@ impl RunPlan {
         RunPlan {
             owners: nodes - nodes / 6,
             has_ring_changes: true,
-            // Clients run until the ring transition has completed.
+            // `grow` itself keeps the clients running until the ring transition has completed.
             duration: 0,
             half_partition: None,
             sloppy_per_mille: 500,
@@ -462,7 +463,8 @@ impl RunPlan {
     }
 
     /// The plan of [`crate::crash`]: `nodes` nodes, with strings and counters. There is no packet loss and no
-    /// slow commit, so the third replica has a write before both nodes that acknowledged it can be killed.
+    /// slow commit, so each write reaches its third replica before the two nodes that acknowledged it can be
+    /// killed.
     pub(crate) fn for_crash(seed: u64, nodes: usize) -> RunPlan {
         let kinds = [KeyKind::Register, KeyKind::Register, KeyKind::Register, KeyKind::Counter, KeyKind::Log];
         let plan = RunPlan::fault_free(seed, nodes, &kinds, CRASH_KEYS);
@@ -485,7 +487,7 @@ impl RunPlan {
         let keys = (0..keys).map(|index| Key::new(index, kinds[index % kinds.len()]));
         RunPlan {
             replication_factor: 3,
-            // These scenarios test hinted handoff, so it must work without anti-entropy.
+            // The scenarios that use this plan test hinted handoff, which must work without anti-entropy.
             repair_interval: None,
             flush_gap: None,
             ends_with_repair: false,
@@ -529,8 +531,8 @@ impl RunPlan {
     }
 }
 
-/// Chooses the time between flushes. It uses a separate random stream and disables flushes under a planted
-/// bug, so that the seeds that are known to catch a bug still produce the same runs.
+/// Chooses the time between flushes. It uses a separate generator, and disables flushes if a planted bug is
+/// enabled. Otherwise, flushes would alter the runs of the seeds that are known to catch each bug.
 fn flush_gap(seed: u64, duration: Micros, options: SimulationOptions) -> Option<std::ops::Range<Micros>> {
     let mut random = Random::new(mix(seed ^ 0x666c_7573));
     let has_flushes = options.mutation.is_none() && random.chance(250);
@@ -574,7 +576,8 @@ fn keys(random: &mut Random) -> Vec<Key> {
     kinds.into_iter().enumerate().map(|(index, kind)| Key::new(index, kind)).collect()
 }
 
-/// Many keys, so that most are not written again after the faults end, and only hints can make them converge.
+/// Many keys, so that most are not written again after the faults end. Their replicas then have to converge
+/// through hints, and not through a later write.
 fn sparse_keys() -> Vec<Key> {
     (0..SPARSE_KEYS).map(|index| Key::new(index, KeyKind::Register)).collect()
 }

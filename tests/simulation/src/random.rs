@@ -25,7 +25,8 @@ impl Random {
         range.start + self.below(range.end.saturating_sub(range.start))
     }
 
-    /// A log-uniform number in `range`: values around 10 are as likely as values around 1,000.
+    /// A log-uniform number in `range`: a value between 10 and 20 is as likely as one between 1,000 and
+    /// 2,000.
     pub(crate) fn log_uniform(&mut self, range: Range<u64>) -> u64 {
         let doublings = u64::from((range.end / range.start.max(1)).max(1).ilog2()) + 1;
         let low = range.start.max(1) << self.below(doublings);
@@ -68,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn draws_stay_in_their_range() {
+    fn random_numbers_stay_within_the_requested_range() {
         let mut random = Random::new(1);
         for _ in 0..10_000 {
             assert!((5..9).contains(&random.within(5..9)));

@@ -1,4 +1,4 @@
-//! Statistics on operations that were rejected before anything was sent.
+//! Statistics on operations that were rejected before any request was sent to a replica.
 
 use std::fmt;
 
@@ -55,8 +55,9 @@ impl fmt::Display for RejectionCounts {
         let RejectionCounts { stopped, clock_unverified, store_failed, strict, sloppy, overloaded } = self;
         write!(
             f,
-            "unavailable: {stopped} on stopped nodes, {clock_unverified} before clock agreement, {store_failed} on nodes with a \
-             failed disk, {strict} STRICT and {sloppy} SLOPPY with too few live nodes, {overloaded} on overloaded nodes"
+            "rejected operations: {stopped} on stopped nodes, {clock_unverified} on nodes that had not yet \
+             verified their clock, {store_failed} on nodes with a failed disk, {strict} under STRICT and \
+             {sloppy} under SLOPPY because too few nodes were alive, {overloaded} on overloaded nodes"
         )
     }
 }

@@ -23,15 +23,16 @@ pub struct SimulationReport {
     pub events: u64,
     /// Operations that clients requested.
     pub operations: u64,
-    /// Operations that completed, including RMWs that had no effect because of the value they read.
+    /// Operations that completed, including read-modify-writes that wrote nothing, such as a SET NX of a key
+    /// that exists.
     pub done: u64,
-    /// Operations that were rejected before anything was sent.
+    /// Operations that were rejected before any request was sent to a replica.
     pub unavailable: u64,
     /// The rejected operations, by cause.
     pub rejections: RejectionCounts,
     /// Operations that timed out.
     pub timed_out: u64,
-    /// Operations whose node stopped.
+    /// Operations whose node stopped before they ended.
     pub lost_in_crashes: u64,
     /// Operations whose clients stopped waiting for the reply.
     pub abandoned: u64,
@@ -49,24 +50,25 @@ pub struct SimulationReport {
     pub disks_lost: u64,
     /// Stores that stopped accepting writes because their disk failed.
     pub stores_failed: u64,
-    /// Messages that were rejected because their sender's clock was too far ahead, or because their sender
-    /// was an expired member.
+    /// Messages that were rejected because their sender's clock was too far ahead. The count also includes
+    /// messages that were rejected because their sender was an expired member.
     pub clock_rejections: u64,
     /// Acknowledged writes that were superseded by an earlier write, because some clock was further ahead
     /// than allowed.
     pub superseded_writes: u64,
-    /// How often a node used a wrong time although most clocks were correct. This happens if a node starts
-    /// with a wrong clock and reaches too few peers to notice.
+    /// The number of times that a node used a wrong time although most clocks were correct. This happens if a
+    /// node starts with a wrong clock and reaches too few peers to notice.
     pub undetected_clock_errors: u64,
-    /// How often a disk became full.
+    /// The number of times that a disk became full.
     pub disks_filled: u64,
-    /// How often a node marked a peer as down.
+    /// The number of times that a node marked a peer as down.
     pub peers_marked_down: u64,
-    /// How often a worker marked a peer as unresponsive because its link had stalled.
+    /// The number of times that a worker marked a peer as unresponsive because the link to that peer had
+    /// stalled.
     pub link_stalls: u64,
     /// Records sent by hinted handoff.
     pub hints_replayed: u64,
-    /// Rows removed by the expiry sweeper.
+    /// Expired rows that the expiry sweeper has processed.
     pub rows_swept: u64,
     /// Keys whose rows tombstone GC has removed.
     pub keys_purged: u64,
@@ -78,7 +80,8 @@ pub struct SimulationReport {
     pub flushes_started: u64,
     /// Database flushes that were acknowledged.
     pub flushes_acknowledged: u64,
-    /// The numbers of transactions that were committed, were rejected, and ended in doubt, in this order.
+    /// The numbers of transactions that were committed, were rejected, and ended with an unknown outcome, in
+    /// this order.
     pub transactions: [u64; 3],
     /// Transaction retries.
     pub transaction_retries: u64,
@@ -190,7 +193,8 @@ impl fmt::Display for SimulationReport {
         )?;
         writeln!(
             f,
-            "operations: {} requested, {} done, {} unavailable, {} timed out, {} lost in crashes, {} abandoned; {} checked as linearizable",
+            "operations: {} requested, {} completed, {} rejected, {} timed out, {} interrupted by a crash; \
+             clients stopped waiting for {}; {} passed the linearizability check",
             self.operations,
             self.done,
             self.unavailable,
@@ -205,14 +209,16 @@ impl fmt::Display for SimulationReport {
             let retries = self.transaction_retries;
             writeln!(
                 f,
-                "transactions: {committed} committed, {rejected} rejected, {in_doubt} in doubt; {retries} retries"
+                "transactions: {committed} committed, {rejected} rejected, {in_doubt} with an unknown \
+                 outcome; {retries} retries"
             )?;
         }
         writeln!(
             f,
-            "faults: {} injected, {} crashes, {} batches lost in power failures; {} disks lost, {} failed and {} full; \
-             {} messages rejected for clock drift, {} writes superseded by earlier ones ({} undetected clock errors); \
-             peers were marked down {} times and unresponsive {} times",
+            "faults: {} injected, {} crashes, {} batches lost in power failures; {} disks were lost, {} \
+             failed and {} became full; {} messages rejected because of clock drift, {} writes superseded \
+             by earlier ones ({} undetected clock errors); peers were marked as down {} times and as \
+             unresponsive {} times",
             self.faults_injected,
             self.crashes,
             self.batches_lost,
@@ -227,10 +233,12 @@ impl fmt::Display for SimulationReport {
         )?;
         write!(
             f,
-            "rows: {} created in {} commits, {} sent by hinted handoff, {} swept; {} keys purged, {} expired members rejoined, \
-             {} of {} flushes acknowledged, {} rows sent in {} anti-entropy sessions, {} ring decisions, \
-             {} client-side cache entries ({} invalidated); after healing, {} keys had converged \
-             ({} checked for complete hinted handoff), and {} more converged later",
+            "data: {} rows created in {} commits, {} records sent by hinted handoff, {} expired rows swept, \
+             {} keys purged by tombstone GC, {} expired members rejoined, {} of {} flushes acknowledged, \
+             {} rows sent in {} anti-entropy sessions, {} ring transition steps decided, \
+             {} client-side cache entries created ({} invalidated); after all hints were delivered, the \
+             replicas of {} keys were equal (hinted handoff was checked for {} keys), and those of {} \
+             more keys converged later",
             self.versions_assigned,
             self.commits,
             self.hints_replayed,

@@ -1,6 +1,6 @@
-//! The `--ring` scenario: under faults, nodes keep joining, leaving, rejoining and changing their number of
-//! vnodes, and operators cancel some of these changes. At the end, every node is an owner, and the usual
-//! invariants are checked against the final ring.
+//! The `--ring` scenario: while faults are injected, nodes keep joining, leaving, rejoining and changing
+//! their number of vnodes, and operators cancel some of these changes. At the end, every node is an owner,
+//! and the usual invariants are checked against the final ring.
 
 use std::sync::Arc;
 
@@ -14,8 +14,8 @@ use crate::node::{Process, node_id};
 use crate::queue::{MINUTE, Micros, SECOND};
 use crate::world::World;
 
-/// How long a ring transition may take after all faults have ended. Each of its steps may first have to wait
-/// for unresponsive nodes, and then proceed without them.
+/// How long a ring transition may take after all faults have ended. It is long because each step of the
+/// transition may wait for unresponsive nodes for a while before it proceeds without them.
 const TRANSITION_TIME_MAX: Micros = 10 * MINUTE;
 /// The time between two operator requests.
 const REQUEST_GAP: std::ops::Range<Micros> = 5 * SECOND..60 * SECOND;
@@ -74,7 +74,7 @@ impl World {
         Ok(())
     }
 
-    /// Runs until all nodes are owners, then makes the checkers use that ring.
+    /// Runs until all nodes are owners, then makes the checkers use the resulting ring.
     pub(crate) fn wait_for_final_ring(&mut self) -> Result<(), String> {
         if !self.plan.has_ring_changes {
             return Ok(());
@@ -112,8 +112,8 @@ impl World {
         other.map(|(index, _)| format!("node {index} uses a different ring plan"))
     }
 
-    /// Sends the topology of node `owner` to `peer`, to which it has just opened a link. The server does the
-    /// same.
+    /// Sends the topology of node `owner` to `peer`, as the server does on each new connection. `owner` is
+    /// the node that has just opened the link between the two.
     pub(crate) fn send_topology(&mut self, owner: usize, peer: usize) {
         let Some(Process { topology, .. }) = &self.nodes[owner].process else { return };
         if self.plan.has_ring_changes {

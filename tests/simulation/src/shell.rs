@@ -25,7 +25,7 @@ use crate::network::{LinkIndex, WorkerAddress};
 use crate::node::{Locks, node_id};
 use crate::queue::{MS, Micros, SECOND};
 
-/// The maximum commit latency of the slowest disk.
+/// The maximum duration of a commit, however slow the disk is.
 const COMMIT_TIME_MAX: Micros = 5 * SECOND;
 
 /// The shell of one worker's coordinator. A new one is built for each call into the coordinator.
@@ -34,7 +34,7 @@ pub(crate) struct SimShell<'a> {
     /// The node's count of starts and stops. Events carry it, so that those of an earlier process can be
     /// ignored.
     pub(crate) generation: u32,
-    /// The latest wall-clock time that the node has used so far, in Unix milliseconds.
+    /// The highest wall-clock time that the node has used so far, in Unix milliseconds.
     pub(crate) latest_wall_ms: u64,
     pub(crate) store: &'a Store,
     pub(crate) hlc: &'a HybridClock,
@@ -65,9 +65,9 @@ impl SimShell<'_> {
         Some(self.distortion.read(key, record))
     }
 
-    /// Tells the checker of `WAIT` counts that this node holds `record`. This is done on every read, because
-    /// anti-entropy stores rows without going through this shell, and the replica may later acknowledge such
-    /// a row.
+    /// Records that this node holds `record`, for the checker that verifies the replies to `WAIT`. This is
+    /// done on every read, because anti-entropy stores rows without going through this shell, and the replica
+    /// may later acknowledge such a row.
     fn record_stored(&mut self, key: KeyRef<'_>, record: &Record) {
         let row = (key.hash64(), record.newest_version());
         self.env.receipts.record_stored(self.address.node, [row], self.env.queue.now());
@@ -107,13 +107,14 @@ impl SimShell<'_> {
         }
     }
 
-    /// Records a row that this node sends or stores as a coordinator in the *journal*, the checker's list of
-    /// all rows ever created. The row is either new, or part of a repair and therefore already in the
+    /// Handles a row that this node sends or stores as a coordinator: adds it to the *journal*, the checkers'
+    /// list of all rows ever created. The row is either new, or part of a repair and therefore already in the
     /// journal.
     fn record_coordinated(&mut self, row: &Row<'_>) {
         self.last_version = Some(row.version);
         if row.version.node == node_id(self.address.node).0 {
-            // The server persists the clock before it sends any output of the event-loop iteration.
+            // Like the server, persist an upper bound of the clock before a new version leaves the node, so
+            // that a restarted process cannot assign the same version again.
             let _ = self.store.persist_clock(row.version.hlc);
         }
         let now = self.env.queue.now();
@@ -211,8 +212,8 @@ impl Shell for SimShell<'_> {
             _ => message,
         };
         if matches!(message, Message::Prepare { .. }) {
-            // Transaction IDs are versions, so the server persists the clock before it sends any output of
-            // the event-loop iteration.
+            // A transaction's ID is a version. Like the server, persist an upper bound of the clock before
+            // the ID leaves the node, so that a restarted process cannot use it again.
             let _ = self.store.persist_clock(self.hlc.now());
         }
         let Env { queue, random, network, node_indices, mutation, .. } = &mut *self.env;
@@ -312,7 +313,7 @@ impl Shell for SimShell<'_> {
     }
 
     fn log(&mut self, ticket: Ticket, key: &[u8], value: Option<&[u8]>) {
-        // The server persists the clock before it sends the reply.
+        // Like the server, persist an upper bound of the clock before the reply is sent.
         let _ = self.store.persist_clock(self.hlc.now());
         self.schedule_commit();
         self.pending.batch.put_transaction_entry(key, value);

@@ -1,5 +1,5 @@
 //! The `--split` scenario: a cluster is partitioned in half, with load at SLOPPY QUORUM on both sides. Both
-//! halves keep serving. After healing, all replicas converge and no hint remains.
+//! halves keep serving. After the partition ends, all replicas converge and no hint remains.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,17 +17,17 @@ use crate::world::World;
 pub(crate) const PARTITION_START: Micros = 20 * SECOND;
 /// The duration of the partition.
 pub(crate) const PARTITION_DURATION: Micros = 120 * SECOND;
-/// The time for both halves to detect the partition. Operations may fail until then.
+/// How long the two halves may take to detect the partition. Operations may fail until then.
 const DETECTION_TIME_MAX: Micros = 30 * SECOND;
 
-/// The operations of one half during the partition.
+/// Counts of the operations in one half of the cluster during the partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PartitionSideStats {
     /// Operations that the nodes of this half started.
     pub requested: u64,
     /// Operations that completed.
     pub done: u64,
-    /// Operations that failed in the first 30 seconds.
+    /// Operations that failed in the first 30 seconds of the partition.
     pub failed_initially: u64,
     /// Operations that failed later.
     pub failed_later: u64,
@@ -43,23 +43,21 @@ pub struct SplitReport {
     /// The number of plain string keys that both halves have set or deleted.
     pub contended_keys: u64,
     /// The number of acknowledged writes to those keys that last-write-wins discarded. For each key, these
-    /// are the writes of the half whose last write was older.
+    /// are all writes of the half that did not write last.
     pub discarded_writes: u64,
     /// All acknowledged writes to plain strings during the partition.
     pub acknowledged_writes: u64,
     /// Counters that both halves incremented. None of their increments is lost.
     pub contended_counters: u64,
     /// The number of keys that both halves wrote with causal contexts, and the number of acknowledged writes
-    /// to those keys. Each such write has either survived, or was superseded by a write whose context covered
-    /// it.
+    /// to those keys. Each such write either survived or was superseded by a write whose context covered it.
     pub siblings: (u64, u64),
 }
 
-/// Partitions `nodes` nodes into two halves, using `seed`.
+/// Partitions a cluster of `nodes` nodes into two halves. `seed` determines all random choices.
 ///
-/// # Errors
-/// [`SeedFailure`] if a checker finds a violation, such as a replica that lacks a row after hints are
-/// replayed.
+/// # Errors [`SeedFailure`] if a checker finds a violation, such as a replica that lacks a row after all
+/// hints have been delivered.
 pub fn split(seed: u64, nodes: usize) -> Result<SplitReport, SeedFailure> {
     let mut world = World::new(RunPlan::for_split(seed, nodes));
     let run = world.run().map_err(|message| SeedFailure { seed, message })?;
@@ -125,7 +123,7 @@ impl fmt::Display for SplitReport {
         for (name, half) in ["first half", "second half"].iter().zip(self.halves) {
             writeln!(
                 f,
-                "{name}: {} operations, {} done, {} failed in the first {} s, {} later",
+                "{name}: {} operations, {} completed, {} failed in the first {} s, {} failed later",
                 half.requested,
                 half.done,
                 half.failed_initially,
@@ -135,9 +133,9 @@ impl fmt::Display for SplitReport {
         }
         writeln!(
             f,
-            "last write wins: {} of {} acknowledged writes to plain strings were discarded, on {} keys that both halves \
-             wrote; no increment was lost on {} counters that both incremented, nor any of {} values on {} keys that both wrote \
-             with causal contexts",
+            "last-write-wins discarded {} of {} acknowledged writes to plain strings, on {} keys that both \
+             halves wrote; no increment was lost on the {} counters that both halves incremented; none of \
+             the {} values was lost on the {} keys that both halves wrote with causal contexts",
             self.discarded_writes,
             self.acknowledged_writes,
             self.contended_keys,

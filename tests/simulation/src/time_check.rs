@@ -11,8 +11,9 @@ use crate::network::{Network, Packet};
 use crate::node::{Node, Process};
 use crate::queue::{Micros, SECOND};
 
-/// The maximum error of a node's time while at most a minority of wall clocks is wrong. It is the sum of the
-/// allowed drift, the error of the correct clocks themselves (at most 360 ms), and the measurement error.
+/// How far the time that a node uses may be from the true time, as long as most wall clocks are correct. It
+/// is the sum of the allowed clock drift (`max-clock-drift`), the small offset that even the correct clocks
+/// have (at most 360 ms), and the error with which a node measures its peers' clocks.
 const TIME_ERROR_MS_MAX: u64 = 1_200;
 /// How often a node's time is checked.
 const CHECK_INTERVAL: Micros = SECOND;

@@ -1,4 +1,5 @@
-//! `--trace`: prints the messages, faults and outcomes of a period of a run, to explain why a seed fails.
+//! `--trace`: prints the messages, faults and outcomes of a period of a run, to help find out why a seed
+//! fails.
 
 use std::fmt::Arguments;
 

@@ -30,26 +30,29 @@ use crate::plan::RunPlan;
 use crate::queue::{MS, Micros, SECOND};
 use crate::world::World;
 
-/// This bit is set in the tag (the unique number) of each operation of this workload, to distinguish it from
-/// the operations of the other workloads.
+/// Every operation has a unique number, its *tag*. This bit is set in the tags of the transaction workload,
+/// to distinguish its operations from those of the other workloads.
 const TRANSACTION_TAG_BIT: u64 = 1 << 60;
-/// A tag encodes a transaction ID, a retry count and a key index. A transaction's read has the index of the
-/// key that it reads. A commit or a single-key command has this value instead.
+/// A tag encodes a transaction ID, a retry count and a key index. In the tag of a transaction's read, the key
+/// index identifies the key that is read. In the tag of a commit or of a single-key command, the key index is
+/// this constant.
 const COMMIT_KEY_INDEX: u64 = 0xff;
-/// The transaction ID in the tag of an operation that only releases locks, after the client has given up.
+/// The transaction ID in the tag of an operation that only releases locks, after a transaction has used up
+/// all its attempts.
 const NO_TRANSACTION: u64 = 0;
 /// The maximum number of attempts per transaction.
 const ATTEMPTS_MAX: u64 = 12;
 
-/// The maximum latency of a command, including its retries, while one other node is down or frozen.
+/// The maximum latency of a command, including its retries, while a single node other than the client's own
+/// is down or paused.
 const LATENCY_MAX: Micros = 1_500 * MS;
 
 /// The settings of a run with transactions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TransactionSettings {
     pub(crate) quorum_mode: QuorumMode,
-    /// Whether committed transactions must be serializable. They need not be if both sides of a network
-    /// partition keep serving.
+    /// Whether committed transactions must be serializable. That is not required if fallbacks may let both
+    /// sides of a network partition keep serving.
     pub(crate) is_serializable: bool,
     /// Whether commands on healthy nodes must finish within [`LATENCY_MAX`]. This is required only of runs in
     /// which a single node fails at a time.
@@ -85,7 +88,7 @@ struct Attempt {
     started_at: Micros,
     /// When the last commit started.
     commit_started_at: Option<Micros>,
-    /// The ID under which the locks of the previous, aborted attempt stay reserved for the next one.
+    /// The ID under which the locks of the previous, aborted attempt stay reserved for the next attempt.
     held_locks: Option<RequestId>,
     /// The values that the program has read, for the checker.
     observed: Observations,
@@ -104,7 +107,8 @@ fn id_of(tag: Tag) -> u64 {
     (tag.0 & !TRANSACTION_TAG_BIT) >> 16
 }
 
-/// Runs the read-only `program` on records that were already read, and returns its observations.
+/// Runs the read-only `program` on the records that `write_set` has already read, and returns the values that
+/// the program has seen.
 fn observe(program: Program, write_set: &mut WriteSet, now: Micros) -> Observations {
     let now = gyre_storage::UnixMillis(crate::clock::true_time_ms(now));
     program.run(0, write_set, &WriteSetEnv { now, actor: 1, writer_id: 1, stamp: &|observed| observed })
@@ -174,10 +178,10 @@ impl World {
         });
     }
 
-    /// Looks at the recent transfers to or from `account` whose outcome the checker does not know yet. Each
-    /// account has a *ledger*, which lists its transfers. If some replica already has such a transfer in the
-    /// ledger of the other account, marks the transfer as visible: a read of the ledger of `account` must
-    /// then return it too.
+    /// Each account has a *ledger*, which lists its transfers. This function examines the recent transfers to
+    /// or from `account` whose outcome the checker does not know yet. If some replica already has such a
+    /// transfer in the ledger of the other account, the transfer is marked as visible: a read of the ledger
+    /// of `account` must then return it too.
     fn find_visible_transfers(&mut self, account: usize) {
         let now = self.env.queue.now();
         for (id, account) in
@@ -248,7 +252,7 @@ impl World {
         let tag = tag_of(id, attempt.retries, COMMIT_KEY_INDEX);
         let Some(process) = &self.nodes[node].process else { return };
         if !process.hlc.is_trusted() {
-            // The node's clock is not yet trusted, so it cannot assign versions.
+            // The node has not yet compared its clock with its peers' clocks, so it cannot assign versions.
             return self.end_transaction(id, TransactionStatus::Rejected);
         }
         let (actor, writer_id) = (process.actor.current(), process.writer_id());
@@ -358,14 +362,14 @@ impl World {
         self.end_transaction(id, status);
     }
 
-    /// Whether reads outside transactions always wait for the intents of prepared transactions. They do not
-    /// in every run, because a sloppy read ignores an intent if the replicas that decide the transaction's
+    /// Whether reads outside transactions always wait for the intents of prepared transactions. In some runs
+    /// they do not, because a sloppy read ignores an intent if the replicas that decide the transaction's
     /// outcome are on the other side of a partition.
     fn reads_wait_for_intents(&self) -> bool {
         self.plan.transactions.is_some_and(|settings| settings.is_serializable)
     }
 
-    /// Checks `record`, which the single-key read command `id` has returned.
+    /// Checks `record`, which is the result of the single-key read with the ID `id`.
     fn check_plain_read(&mut self, id: u64, record: Record) {
         let (now, is_checked) = (self.env.queue.now(), self.reads_wait_for_intents());
         let Some(attempt) = self.transactions.in_progress.get_mut(&id) else { return };
@@ -426,7 +430,7 @@ impl World {
         self.env.queue.after(delay, Event::ClientStep { client });
     }
 
-    /// Ends the transactions of a stopped node. Those that were committing are in doubt.
+    /// Ends the transactions of a stopped node. Those that were committing have an unknown outcome.
     pub(crate) fn end_transactions_on_node(&mut self, node: usize) {
         let on_node = |(id, attempt): (&u64, &Attempt)| (attempt.node == node).then_some(*id);
         let lost: Vec<u64> = self.transactions.in_progress.iter().filter_map(on_node).collect();
@@ -445,8 +449,8 @@ impl World {
             &self.plan;
         let now = self.env.queue.now() as f64 / SECOND as f64;
         format!(
-            "at {now:.6} s: {message}\n{nodes} nodes, RF {replication_factor}, {transactions:?}, {fsync:?}, \
-             ring changes {has_ring_changes}, faults {faults:?}"
+            "at {now:.6} s: {message}\n{nodes} nodes, replication factor {replication_factor}, \
+             {transactions:?}, fsync policy {fsync:?}, ring changes: {has_ring_changes}, faults {faults:?}"
         )
     }
 

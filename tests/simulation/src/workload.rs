@@ -1,5 +1,6 @@
 //! Chooses the operations that simulated clients send, and their consistency levels. Each key has a
-//! [`KeyKind`], and receives only the commands whose results the checker for that kind can verify.
+//! [`KeyKind`], and receives only the commands that suit its kind, so that the checker for that kind can
+//! verify their results.
 
 use gyre_cluster::level::{Consistency, QuorumMode};
 use gyre_cluster::message::Levels;
@@ -13,7 +14,7 @@ const ONE: Consistency = Consistency::One;
 const QUORUM: Consistency = Consistency::Quorum;
 const ALL: Consistency = Consistency::All;
 
-/// An operation that is not yet submitted.
+/// An operation that has been chosen, but that the client has not sent yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PlannedOperation {
     pub(crate) key: usize,
@@ -30,7 +31,7 @@ pub(crate) fn next_step(random: &mut Random, plan: &RunPlan) -> Vec<PlannedOpera
 fn plan_operation(random: &mut Random, plan: &RunPlan) -> PlannedOperation {
     let mut key = random.index(plan.keys.len());
     if random.chance(plan.hot_per_mille) {
-        // Use the hot key instead, which is the first key of the same kind.
+        // Use the first key of the same kind instead. That key thus becomes a hot key.
         let kind = plan.keys[key].kind;
         key = plan.keys.iter().position(|key| key.kind == kind).unwrap_or(key);
     }
@@ -43,9 +44,9 @@ fn plan_operation(random: &mut Random, plan: &RunPlan) -> PlannedOperation {
     PlannedOperation { key, action, levels }
 }
 
-/// Whether `key` is a counter that is incremented only at STRICT QUORUM or above, so that no two increments
-/// may return the same number. Every counter with an odd key index is such a *sequence*, except in scenarios
-/// that run all operations at QUORUM (`is_quorum_only`).
+/// Whether `key` is a *sequence*: a counter that is incremented only in STRICT mode at QUORUM or ALL, so that
+/// no two increments may return the same number. Every counter with an odd key index is a sequence, except in
+/// scenarios that run all operations at QUORUM (`is_quorum_only`).
 fn is_sequence(key: usize, plan: &RunPlan) -> bool {
     plan.keys[key].kind == KeyKind::Counter && key % 2 == 1 && !plan.is_quorum_only
 }

@@ -32,7 +32,7 @@ use crate::transactions::{TransactionWorkload, is_transaction_tag};
 /// from seed to seed.
 const VNODES: u32 = 8;
 
-/// More events than this per node and simulated second indicate a livelock.
+/// The maximum number of events per node in one simulated second. A higher rate indicates a livelock.
 const EVENTS_PER_SECOND_MAX: u64 = 100_000;
 
 /// A cluster with its clients and faults.
@@ -59,11 +59,12 @@ pub(crate) struct World {
     /// When the cluster is considered to have recovered from all faults. Operations that start later must
     /// succeed.
     pub(crate) recovered_at: Option<Micros>,
-    /// For detecting livelocks: the current simulated second, and the total number of events at its start.
+    /// The current simulated second, and the number of events that had been processed when that second began.
+    /// They are used to detect livelocks.
     event_rate_window: (Micros, u64),
     /// The number of faults injected.
     pub(crate) faults_injected: u64,
-    /// The causal context that each `VC.GET` returned, by the operation's tag.
+    /// The causal context that each `VC.GET` returned, keyed by the operation's tag.
     pub(crate) contexts: BTreeMap<u64, Vec<u8>>,
     /// Nodes whose disk has failed to sync, so that a restart may lose rows.
     pub(crate) nodes_with_failed_sync: BTreeSet<usize>,
@@ -71,14 +72,14 @@ pub(crate) struct World {
     pub(crate) cache_entries: CacheEntries,
     /// Nodes that have lost their disk.
     pub(crate) disks_lost: BTreeSet<usize>,
-    /// For each `FLUSHDB` in progress, by its tag: the versions that were known to be written when it
-    /// started, and that it must therefore delete.
+    /// For each `FLUSHDB` in progress, keyed by its tag: the versions of the rows that were known to have
+    /// been written when the flush started. The flush must delete those rows.
     pub(crate) pending_flushes: BTreeMap<u64, KnownVersions>,
     /// When each node's clock was last corrected.
     pub(crate) clock_reset_at: Vec<Option<Micros>>,
     /// When each node last lost rows.
     pub(crate) rows_lost_at: Vec<Option<Micros>>,
-    /// The start and end of each node's last outage.
+    /// The start and end of each node's last outage. The end is `None` while the outage lasts.
     pub(crate) outages: Vec<Option<(Micros, Option<Micros>)>>,
     /// When each node last synced its store to disk.
     pub(crate) synced_at: Vec<Micros>,
@@ -154,9 +155,9 @@ impl World {
             let delay = self.env.random.within(0..self.plan.grace.unwrap_or(1).max(1));
             self.env.queue.after(delay, Event::Fault(FaultEvent::LongOutage));
         }
-        // Schedule random ring changes, unless the plan's duration is zero. A scenario with such a plan
-        // advances the simulation itself, and requests the ring changes that it needs before it stops the
-        // clients.
+        // Schedule random ring changes, unless the plan's duration is zero. A duration of zero means that a
+        // scripted scenario controls the run: it advances the simulation, requests the ring changes that it
+        // needs, and then stops the clients.
         if self.plan.has_ring_changes && self.plan.duration > 0 {
             self.env.queue.after(5 * SECOND, Event::Fault(FaultEvent::RingChange));
         }
@@ -193,7 +194,7 @@ impl World {
         Ok(())
     }
 
-    /// Detects a livelock, in which a protocol core produces events without end, so that simulated time stops
+    /// Detects a livelock, in which a protocol core produces events endlessly, so that simulated time stops
     /// advancing.
     fn check_livelock(&mut self) -> Result<(), String> {
         let second = self.env.queue.now() / SECOND;
@@ -259,8 +260,8 @@ impl World {
             self.report.clock_rejections += 1;
             let (link, connection) = (packet.link, packet.connection);
             // The receiver has rejected the message's timestamp as too far ahead, and closes the link. If the
-            // message was a request, the link's owner (the worker that sends requests on it) notices that
-            // only after it has received the replies that are already in flight.
+            // message was a request, the link's owner (the worker that sends requests on it) notices the
+            // closure only after it has received the replies that are already in flight.
             let now = self.env.queue.now();
             let at =
                 if packet.is_response { now } else { self.env.network.close_at_peer(link).max(now) + MS };
@@ -289,6 +290,7 @@ impl World {
         self.nodes[peer].step(&mut self.env, worker, |core, _, _| core.link_closed(id));
     }
 
+    /// Tries to connect `link`, and schedules another attempt if that fails.
     fn dial(&mut self, link: LinkIndex) {
         let (owner, peer) = (link.owner(self.plan.nodes), link.peer(self.plan.nodes));
         if self.nodes[owner.node].process.is_none() || self.env.network.is_open(link) {
@@ -322,8 +324,8 @@ impl World {
         self.check_disk(node);
     }
 
-    /// Runs store maintenance, and if the node's disk has just failed, schedules its repair by a simulated
-    /// operator.
+    /// Runs store maintenance, and if the node's disk has just failed, schedules an event in which a
+    /// simulated operator repairs the disk.
     fn check_disk(&mut self, node: usize) {
         self.nodes[node].maintain_store(&mut self.env);
         let is_new_failure = self.nodes[node].is_poisoned()
@@ -348,7 +350,8 @@ impl World {
             self.nodes[node].disk.lose_dirty_marks();
         }
         for event in self.nodes[node].stop() {
-            // Client connections to the node close. All other queued events are discarded.
+            // The node's client connections close, so the client requests that were queued for the node are
+            // lost. All other queued events are discarded.
             if let Event::Invoke { tag, .. } = event
                 && !is_transaction_tag(tag)
             {
@@ -397,8 +400,8 @@ impl World {
         self.handle_data_loss(node, DataLoss::Disk);
     }
 
-    /// Tells the checkers that `node` has lost data. For the keys that it may have stored, they then expect
-    /// reads to return only what the replicas still hold.
+    /// Tells the checkers that `node` has lost data. For the keys that the node may have stored, the checkers
+    /// then expect reads to return only what the replicas still hold.
     pub(crate) fn handle_data_loss(&mut self, node: usize, loss: DataLoss) {
         self.env.handoff.record_hint_loss(self.env.queue.now());
         if loss == DataLoss::Disk {

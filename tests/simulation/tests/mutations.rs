@@ -1,13 +1,14 @@
 //! Tests the simulation's checkers, which verify its invariants. A [`Mutation`] is a bug that is planted on
-//! purpose, and the checkers must catch each one within a stated number of seeds.
+//! purpose, and the checkers must catch each one within a stated number of simulation runs. Each run uses a
+//! different random seed.
 
 use gyre_simulation::{Mutation, SeedFailure, SimulationOptions, run_seeds};
 
-/// The number of cores in CI.
+/// The number of simulations that run in parallel. It equals the number of CPU cores in CI.
 const THREADS: usize = 2;
 
-/// Each bug, with the number of seeds within which it must be caught. `docs/simulation.md` lists how many
-/// seeds it actually takes to catch each one.
+/// Each bug, with the maximum number of seeds that may be tried before it is caught. `docs/simulation.md`
+/// lists how many seeds it actually takes to catch each one.
 const SEED_LIMITS: [(Mutation, u64); 43] = [
     (Mutation::AckBeforeApply, 20),
     (Mutation::NoReadRepair, 30),
@@ -79,7 +80,7 @@ fn planted_bugs_are_caught_within_their_seed_limits() {
 }
 
 #[test]
-fn transactions_without_locks_are_caught() {
+fn missing_key_locks_are_caught_by_the_transaction_workload() {
     let mutation = Some(Mutation::KeysUnlocked);
     let options = SimulationOptions { mutation, has_transactions: true, ..SimulationOptions::default() };
     assert!(run_seeds(0..5, options, THREADS, |_, _| ()).is_err());
@@ -87,7 +88,7 @@ fn transactions_without_locks_are_caught() {
 
 #[test]
 #[ignore = "long: make nightly"]
-fn slow_planted_bugs_are_caught() {
+fn planted_bugs_that_take_long_to_find_are_caught() {
     assert_caught(is_slow);
 }
 
@@ -114,6 +115,6 @@ fn assert_caught(is_chosen: impl Fn(Mutation) -> bool) {
             panic!("{} was not caught within {seed_limit} seeds", mutation.name());
         };
         let first_line = message.lines().next().unwrap_or_default();
-        println!("{}: {} seeds: {first_line}", mutation.name(), seed + 1);
+        println!("{}: caught after {} seeds: {first_line}", mutation.name(), seed + 1);
     }
 }

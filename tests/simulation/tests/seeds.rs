@@ -1,5 +1,5 @@
-//! Runs the simulation with the fixed random seeds that every Git commit must pass, and checks that the same
-//! seed always produces the same run.
+//! Runs the simulation with a fixed set of random seeds. These runs must pass on every Git commit. Also
+//! checks that the same seed always produces the same run.
 
 use std::ops::Range;
 
@@ -8,7 +8,7 @@ use gyre_simulation::{
     run_seeds, split,
 };
 
-/// The number of cores in CI.
+/// The number of simulations that run in parallel. It equals the number of CPU cores in CI.
 const THREADS: usize = 2;
 
 /// Unwraps a result. On failure, panics with the command that replays the seed.
@@ -22,7 +22,7 @@ fn expect_pass(
 }
 
 #[test]
-fn two_hundred_seeds_pass() {
+fn simulations_with_two_hundred_different_seeds_pass() {
     let options = SimulationOptions::default();
     let report = expect_pass(run_seeds(0..200, options, THREADS, |_, _| ()), options);
     println!("{report}");
@@ -46,11 +46,11 @@ fn the_same_seed_produces_the_same_trace() {
     let mut hashes: Vec<u64> = hash_pairs.into_iter().flat_map(|(first, _)| first).collect();
     hashes.sort_unstable();
     hashes.dedup();
-    assert_eq!(hashes.len(), 30, "different seeds must have different hashes");
+    assert_eq!(hashes.len(), 30, "different seeds must produce traces with different hashes");
 }
 
 #[test]
-fn four_hour_runs_pass() {
+fn runs_of_four_simulated_hours_pass() {
     let options = SimulationOptions { hours: Some(4.0), ..SimulationOptions::default() };
     expect_pass(run_seeds(0..4, options, THREADS, |_, _| ()), options);
 }
@@ -64,7 +64,7 @@ fn tombstones_are_purged_without_resurrecting_data() {
 
 #[test]
 #[ignore = "long: make nightly"]
-fn tombstone_gc_resurrects_no_data_in_many_seeds() {
+fn tombstones_are_purged_without_resurrecting_data_across_many_seeds() {
     run_tombstone_gc(2..20);
 }
 
@@ -73,7 +73,7 @@ fn run_tombstone_gc(seeds: Range<u64>) {
     let options = SimulationOptions { has_tombstone_gc: true, ..SimulationOptions::default() };
     let report = expect_pass(run_seeds(seeds, options, THREADS, |_, _| ()), options);
     println!("{report}");
-    // A long outage does not always expire the member, so some seeds have no expired member.
+    // A node does not always become an expired member during a long outage, so some runs have none.
     assert!(
         report.keys_purged > 500 * seed_count && (seed_count < 10 || report.expired_members * 2 > seed_count),
         "{report}"
@@ -98,8 +98,8 @@ fn client_side_cache_staleness_is_bounded() {
     assert!(report.cache_entries > 10_000 && report.invalidations > 5_000, "{report}");
 }
 
-/// Transactions move money between accounts and jobs between lists. No client may ever observe that money or
-/// a job is duplicated or missing.
+/// Transactions transfer money between accounts, and move jobs between lists. No client may ever observe that
+/// money or a job is duplicated or missing.
 #[test]
 fn transactions_are_atomic_under_any_fault() {
     let options = SimulationOptions { has_transactions: true, ..SimulationOptions::default() };
@@ -114,19 +114,20 @@ fn ten_nodes_join_a_cluster_of_fifty_despite_a_partition_during_the_transition()
     let report = grow(0, 60).unwrap_or_else(|failure| panic!("seed 0 failed: {}", failure.message));
     println!("{report}");
     assert!(report.nodes == (50, 10) && report.run.done > 10_000, "{report}");
-    // `paxos_messages` is the mean per node. A ring transition has two steps, and to decide each step, Paxos
-    // sends every owner two requests and one notification. The limit leaves room for competing proposals.
+    // `paxos_messages` is the mean number of Paxos messages per node. A ring transition has two steps, and to
+    // decide each step, Paxos sends every owner two requests and one notification. The limit leaves room for
+    // competing proposals.
     assert!(report.paxos_messages < 40.0 && report.seconds < 300, "{report}");
 }
 
 #[test]
-fn a_cluster_of_100_nodes_passes() {
+fn simulations_of_a_cluster_of_100_nodes_pass() {
     let options = SimulationOptions { nodes: Some(100), ..SimulationOptions::default() };
     expect_pass(run_seeds(0..2, options, THREADS, |_, _| ()), options);
 }
 
 #[test]
-fn a_frozen_node_or_link_delays_other_nodes_by_about_a_second() {
+fn a_frozen_node_or_link_delays_operations_on_other_nodes_by_about_a_second() {
     for (seed, nodes) in (0..12).zip([3, 3, 5, 4].into_iter().cycle()) {
         let report =
             freeze(seed, nodes).unwrap_or_else(|failure| panic!("seed {seed} failed: {}", failure.message));

@@ -1,5 +1,9 @@
 //! Tests of clock agreement, the vote by which the members determine the *cluster time* that they use for
 //! timestamps. One of the tested properties is that a minority of wrong clocks cannot move that time.
+//!
+//! A node keeps using its own wall clock (state `Agreed`) as long as that clock differs from the median of
+//! the members' clocks by no more than the *allowed drift*. Otherwise the clock is *outvoted*, and the node
+//! uses the median.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -11,10 +15,11 @@ const MS: i64 = 1_000;
 const HOUR: i64 = 3_600 * 1_000 * MS;
 /// The reading of a correct clock when the monotonic clock is zero.
 const EPOCH: i64 = 1_700_000_000 * 1_000 * MS;
+/// The allowed drift.
 const DRIFT_MS: u64 = 500;
 
-/// The node under test, node 1. Its methods take and return clocks as offsets from a correct clock, in
-/// microseconds.
+/// Drives the node under test, which is node 1. The methods take and return each clock reading as its offset
+/// from a correct clock, in microseconds.
 struct Harness {
     agreement: ClockAgreement,
     now: MonoMicros,
@@ -139,13 +144,13 @@ fn a_single_node_cluster_trusts_its_clock_immediately() {
 }
 
 #[test]
-fn an_unconfirmed_jump_is_ignored() {
+fn a_large_clock_jump_is_ignored_until_a_majority_confirms_it() {
     let mut harness = Harness::new(3);
     harness.establish_time();
     harness.wait(SAMPLE_AGE_MS_MAX + 10_000);
-    assert_eq!(harness.run_round(400 * MS), (400 * MS, ClockState::Agreed), "a small step is accepted");
+    assert_eq!(harness.run_round(400 * MS), (400 * MS, ClockState::Agreed), "a small jump is accepted");
     assert_eq!(harness.run_round(HOUR), (400 * MS, ClockState::Unconfirmed));
-    // A second clock has made the same jump, which gives two of three votes.
+    // A second clock has made the same jump, so two of the three votes now support the jump.
     harness.receive_reading(2, HOUR, None);
     assert_eq!(harness.run_round(HOUR), (HOUR, ClockState::Agreed));
 }
@@ -164,7 +169,8 @@ fn two_wrong_clocks_in_a_minority_partition_do_not_move_the_cluster_time() {
     assert_eq!(harness.run_round(-MS), (-MS, ClockState::Agreed));
     let (time_offset, state) = harness.run_round(-HOUR);
     assert!(is_close(time_offset, -MS) && state == ClockState::Outvoted, "{time_offset}");
-    // Nor do they move the time of a starting node, if the peers have a cluster time.
+    // The two wrong clocks do not move the time of a starting node either, provided that nodes 2 and 3 report
+    // a correct cluster time.
     let mut starting = Harness::new(5);
     starting.receive_reading(2, HOUR, Some(0));
     starting.receive_reading(3, HOUR, Some(0));
@@ -203,7 +209,7 @@ fn two_new_nodes_with_different_clocks_choose_the_earlier_one() {
 }
 
 #[test]
-fn the_earlier_clock_wins_at_startup_unless_it_is_behind_issued_timestamps() {
+fn the_earlier_clock_wins_at_startup_unless_it_is_behind_timestamps_issued_before_the_restart() {
     for downtime in [0, 10_000 * MS, 100 * HOUR] {
         for (wall_offset, other) in [(HOUR, 0), (0, HOUR), (-HOUR, 0), (0, -HOUR)] {
             // A clock that is an hour behind is detected only if the node was down for less than an hour.
@@ -221,7 +227,7 @@ fn the_earlier_clock_wins_at_startup_unless_it_is_behind_issued_timestamps() {
 }
 
 #[test]
-fn the_cluster_time_follows_a_jump_by_a_majority() {
+fn the_cluster_time_jumps_when_a_majority_of_the_clocks_have_jumped() {
     let mut harness = Harness::new(3);
     harness.establish_time();
     harness.receive_reading(2, HOUR, Some(0));
@@ -232,7 +238,7 @@ fn the_cluster_time_follows_a_jump_by_a_majority() {
 }
 
 #[test]
-fn the_majority_hlc_needs_samples_from_a_majority() {
+fn the_majority_hlc_is_the_highest_value_that_a_majority_is_known_to_have_reached() {
     let mut harness = Harness::new(5);
     let mut majority_after = |id: Option<u64>, hlc| {
         if let Some(id) = id {
@@ -296,10 +302,10 @@ fn unsolicited_and_slow_responses_are_ignored() {
 }
 
 proptest! {
-    /// This holds whatever the wrong clocks show, and whether or not the clock of the node under test is one
-    /// of them.
+    /// The property holds whatever times the wrong clocks show, and even if the clock of the node under test
+    /// is one of the wrong clocks.
     #[test]
-    fn a_minority_cannot_move_the_cluster_time(
+    fn a_minority_of_wrong_clocks_cannot_move_the_cluster_time(
         mut correct in vec(-200 * MS..=200 * MS, 2..6),
         wrong in vec(prop_oneof![-HOUR..HOUR, Just(i64::MAX / 4), Just(i64::MIN / 4)], 0..6),
         is_own_wrong: bool,

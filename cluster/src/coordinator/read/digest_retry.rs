@@ -1,4 +1,5 @@
-//! Digest retries: large records that differ are compared a few more times before they are fetched.
+//! Digest retries: if the replicas return different digests for a large record, the read requests the digests
+//! a few more times before it fetches the records.
 //!
 //! The copies of a large, frequently written collection almost always differ briefly, so without retries
 //! nearly every read would fetch the whole collection. Usually the missing rows are already on their way to
@@ -25,7 +26,7 @@ const IMMEDIATE_RETRIES_MAX: u8 = 8;
 pub(super) struct DigestRetries {
     /// The number of retries so far.
     count: u8,
-    /// Whether a timer has fired since it was last checked, so that the current pause may be over.
+    /// Set when a timer fires, to make `retry_digests` check whether the current pause is over.
     pub(super) is_due: bool,
     /// When the last pause began.
     paused_at: Option<MonoMicros>,
@@ -34,8 +35,8 @@ pub(super) struct DigestRetries {
 }
 
 impl ReadRound {
-    /// Whether to compare digests again instead of fetching the records. Sends new requests to all replicas
-    /// when a retry is due.
+    /// Requests the digests from all replicas again if a retry is due. Returns `true` if the read should keep
+    /// waiting for matching digests, and `false` if it should fetch the records.
     pub(super) fn retry_digests(&mut self, cx: &mut Context<'_>) -> bool {
         let large_bytes = cx.env.config.large_bytes;
         let is_large = |reply: &ReplicaReply| reply.record().is_some_and(|local| local.bytes() > large_bytes);
@@ -70,8 +71,9 @@ impl ReadRound {
     }
 
     /// Whether the read covers only some elements of a collection (a *projection*), and the replicas disagree
-    /// on which kinds of elements exist outside the projection. Read repair of the requested elements cannot
-    /// remove that difference, so the whole key must be read.
+    /// on which [kinds of elements](gyre_storage::ElementKind) the key has besides the requested ones. For
+    /// example, one replica has further hash fields and another has none. Read repair of the requested
+    /// elements cannot remove that difference, so the whole key must be read.
     pub(super) fn replicas_differ_outside_projection(&self) -> bool {
         let mut omitted_kinds = self.replies.iter().enumerate().filter_map(|(index, reply)| {
             let is_non_owner =
@@ -82,9 +84,9 @@ impl ReadRound {
         omitted_kinds.next().is_some_and(|first| omitted_kinds.any(|other| other != first))
     }
 
-    /// Records the digest of each replica that has replied. Returns whether any differs from that replica's
-    /// digest at the previous call. A different set of replicas may have replied each time, which does not
-    /// count as a change.
+    /// Records the digest of each replica that has replied. Returns whether the digest of any replica has
+    /// changed since it was last recorded. A different set of replicas may have replied each time, which does
+    /// not count as a change.
     fn record_digests(&mut self) -> bool {
         let mut has_changed = false;
         for (reply, previous) in self.replies.iter().zip(&mut self.digest_retries.digests) {

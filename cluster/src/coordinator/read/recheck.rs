@@ -6,9 +6,9 @@
 //! W2 without W1: a list with a gap, or an increment without the value to which it was added.
 //!
 //! However, a majority of the replicas had W1 before W2 was computed. So once the coordinator has seen W2, it
-//! reads each replica that lacked W2 again, and adds the rows that are older than W2. It ignores newer rows,
-//! which could introduce new gaps. One limitation remains: if a newer row has already overwritten the element
-//! that W1 wrote, the result still lacks W1.
+//! reads each replica that lacked W2 again, and adds the rows that are older than W2 to the merged record.
+//! The coordinator ignores newer rows, which could introduce new gaps. One limitation remains: if a newer row
+//! has already overwritten the element that W1 wrote, the result still lacks W1.
 
 use gyre_storage::{Cell, KeyRef, Record, RecordBuilder};
 
@@ -52,8 +52,10 @@ impl ReadRound {
 }
 
 /// The rows of `record` that `merged` lacks and that are older than the newest row of `merged`. For a
-/// counter, the result also includes a register row that is newer: it may have overwritten the base value
-/// that `merged` lacks, and it cannot introduce a gap because it depends on no earlier row.
+/// counter, the result also includes the register row, even if that row is newer. `merged` may lack the value
+/// to which its increments were added, and the newer register row may have overwritten that value, so that no
+/// replica can supply it any more. A register row cannot introduce a gap, because it depends on no earlier
+/// row.
 fn preceding_rows(record: &Record, merged: &Record, key: KeyRef<'_>) -> Record {
     let (newest, mut rows) = (merged.newest_version(), RecordBuilder::default());
     record

@@ -12,7 +12,7 @@ use crate::outcome::Failure;
 use crate::ring::bit;
 
 impl ReadRound {
-    /// Sends each replica the rows of `merged` that it lacks.
+    /// Starts the read repair: sends each replica the rows of `merged` that the replica lacks.
     pub(super) fn begin_repair(&mut self, cx: &mut Context<'_>, merged: Record) {
         let replicas = self.replicas;
         let in_preference_list =
@@ -61,15 +61,16 @@ impl ReadRound {
         }
     }
 
-    /// Waits for the repairs. A replica that fails meanwhile is replaced by one that has not been contacted.
+    /// Checks the progress of the read repair, and returns `Some` once the read has ended. If a replica fails
+    /// during the repair, the rows are sent to a replica that has not replied to the read instead.
     pub(super) fn advance_repair(&mut self, cx: &mut Context<'_>) -> Option<Result<Record, Failure>> {
         loop {
             let ReadPhase::Repair { merged } = &self.phase else { return None };
             if self.quorum.status() == QuorumStatus::Met {
                 return Some(Ok(merged.clone()));
             }
-            // Repairs are awaited only from the replicas that have replied. Keep waiting if those can still
-            // complete the quorum.
+            // Only the replicas that replied to the read were asked to acknowledge the repair. Keep waiting
+            // if their acknowledgments can still complete the quorum.
             let (replied, pending) = (self.mask(|reply| reply.record().is_some()), self.quorum.pending());
             if self.quorum.is_met_with(replied & pending) {
                 return None;

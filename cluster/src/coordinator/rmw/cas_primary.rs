@@ -14,8 +14,8 @@
 //!   prepared. If an acceptor has timed out and dropped the row by then, the client learns that the outcome
 //!   is unknown.
 //!
-//! If too few replicas accept, no replica has stored the row. The primary then unlocks the key, performs a
-//! normal read, whose read repair makes the replicas converge, and retries.
+//! If the acceptors reject the row, so that it gets no majority, no replica has stored it. The primary then
+//! unlocks the key, performs a normal read, whose read repair makes the replicas converge, and retries.
 //!
 //! A concurrent blind write that the primary has not seen may have an older version than the RMW's row, and
 //! would then be lost. To prevent that, every replica in the majority answers such a write with
@@ -34,7 +34,7 @@ use crate::rmw::{NewBody, NewRow, RmwReply};
 /// The replicas that are asked to accept a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Acceptors {
-    /// A mask of replica indexes; 0 if the primary decides alone.
+    /// A bit mask of replica indexes; 0 if the primary is a majority by itself.
     mask: u8,
     /// Whether two phases are needed, because no single acceptor forms a majority with the primary.
     is_two_phase: bool,
@@ -43,8 +43,8 @@ pub(super) struct Acceptors {
 }
 
 impl Acceptors {
-    /// The acceptors among `replicas` for `primary`. Returns `None` if too few owners are alive, or if
-    /// `levels` require less than a majority.
+    /// The acceptors among `replicas` for `primary`. Returns `None` if too few of the key's own replicas are
+    /// alive, or if `levels` require less than a majority.
     pub(super) fn of(replicas: &Replicas, primary: NodeId, levels: Levels) -> Option<Acceptors> {
         if levels.read.min(levels.write) < Consistency::Quorum {
             return None;
@@ -70,27 +70,28 @@ impl Acceptors {
     }
 
     /// The acceptors among `replicas` for a `primary` that does not count toward the majority, because it
-    /// cannot read its own record. Returns `None` if they are not a majority.
+    /// cannot read its own record. Returns `None` if the other live replicas do not form a majority by
+    /// themselves.
     pub(super) fn excluding_primary(replicas: &Replicas, primary: NodeId) -> Option<Acceptors> {
         let mask = replicas.live_owners() & !replicas.index_of(primary).map_or(0, bit);
         let is_majority = replicas.quorum(Consistency::Quorum).is_met_with(mask);
         is_majority.then_some(Acceptors { mask, is_two_phase: true, primary_votes: false })
     }
 
-    /// These acceptors without the replica at `index`, provided that any one of the rest still forms a
-    /// majority with the primary.
+    /// Removes the replica at `index` from the acceptors. Returns `None` if no acceptor remains, or if a
+    /// single acceptor does not form a majority with the primary.
     pub(super) fn except(self, index: usize) -> Option<Acceptors> {
         let mask = self.mask & !bit(index);
         (mask != 0 && !self.is_two_phase).then_some(Acceptors { mask, ..self })
     }
 
-    /// Whether the primary decides alone.
+    /// Whether the primary is a majority by itself, because it is the key's only replica.
     pub(super) fn primary_decides_alone(self) -> bool {
         self.mask == 0
     }
 }
 
-/// A row that is proposed, or decided but not yet acknowledged by all replicas.
+/// The state of one CAS, from the proposal of its row until the replicas have acknowledged that row.
 #[derive(Debug)]
 pub(super) struct CasRound {
     row: NewRow,
@@ -100,8 +101,9 @@ pub(super) struct CasRound {
     requested_at: Hlc,
     expected_digest: u64,
     quorum_mode: QuorumMode,
-    /// Masks of the replicas that were asked to accept, and of those that reported a conflict.
+    /// The mask of the replicas that were asked to accept the row.
     requested: u8,
+    /// The mask of the replicas that reported a conflict.
     conflicted: u8,
     /// The mask of the replicas on which a transaction on the key is in doubt.
     blocked: u8,
@@ -112,7 +114,7 @@ pub(super) struct CasRound {
     prepared: Vec<(usize, RequestId)>,
     /// Tracks the majority of replicas that have accepted and stored the row.
     accepted: Quorum,
-    /// Whether acceptors only prepare the row until it is decided.
+    /// Whether the acceptors first prepare the row, and store it only after it has been decided.
     is_two_phase: bool,
     is_decided: bool,
     /// Whether an acceptor may have stored the row without acknowledging it.
@@ -128,7 +130,7 @@ pub(super) enum CasProgress {
     Done,
     /// No replica has stored the row, and none will.
     Rejected,
-    /// Like `Rejected`, and no retry can succeed until a transaction on the key is decided.
+    /// Like `Rejected`, but in addition no retry can succeed until a transaction on the key is decided.
     Blocked,
     /// The outcome is unknown: the row may be stored, but too few replicas have acknowledged it.
     InDoubt,
@@ -189,8 +191,9 @@ impl CasRound {
         }
     }
 
-    /// Whether the row is undecided, and a conflict was reported by an acceptor whose acceptance alone would
-    /// decide it.
+    /// Whether proposing the row again could decide it. That is the case if the row is still undecided, the
+    /// CAS has only one phase, and an acceptor has reported a conflict: that acceptor may accept the row once
+    /// it has been repaired.
     pub(super) fn may_repeat(&self) -> bool {
         !self.is_decided && !self.is_two_phase && self.conflicted != 0
     }
@@ -210,7 +213,7 @@ impl CasRound {
         self.send_to(cx, write, acceptors, CasMode::Resolve);
     }
 
-    /// Handles a replica's response. The caller must have passed it to `write` first.
+    /// Handles a replica's response. The caller must already have passed the response to `write`.
     pub(super) fn on_response(&mut self, cx: &mut Context<'_>, write: &mut WriteRound, response: &Response) {
         let position = write.replicas.index_of(response.from).filter(|_| write.matches_response(response));
         let Some(index) = position.filter(|&index| self.requested & bit(index) != 0) else { return };
@@ -251,8 +254,8 @@ impl CasRound {
         self.prepared.iter().fold(0, |mask, (index, _)| mask | bit(*index))
     }
 
-    /// Commits the row: stores it locally, on the prepared acceptors, and on the replicas that reported a
-    /// conflict or were not asked.
+    /// Commits the row: stores it locally, on the acceptors that have prepared it, and on the replicas that
+    /// reported a conflict or were not asked.
     fn decide(&mut self, cx: &mut Context<'_>, write: &mut WriteRound) {
         self.is_decided = true;
         write.required_local_position = write.replicas.index_of(cx.env.config.node);
@@ -265,8 +268,8 @@ impl CasRound {
         write.send_to(cx, &self.row.to_row(cx.key, self.version), !self.requested | self.conflicted);
     }
 
-    /// Sends the decision to the prepared acceptors. A row that is still undecided when the attempt ends is
-    /// aborted.
+    /// Sends the decision to the acceptors that have prepared the row. The decision is to commit if the row
+    /// has been decided. Otherwise the attempt is ending without a majority, and the decision is to abort.
     pub(super) fn send_decision(&mut self, cx: &mut Context<'_>, write: &WriteRound) {
         for (index, prepared_id) in std::mem::take(&mut self.prepared) {
             let (request, is_commit) = (write.request(cx), self.is_decided);

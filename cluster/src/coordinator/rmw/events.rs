@@ -30,8 +30,8 @@ impl Operation for RmwOp {
         if let Content::CasPrepared(prepared_id) = response.content
             && response.round != self.round
         {
-            // The replica has prepared the row of an earlier attempt, which has already ended. Tell the
-            // replica to abort that row.
+            // The tag in the reply (`round`) shows that the replica has prepared the row of an earlier
+            // attempt, which has already ended. Tell the replica to abort that row.
             cx.send(
                 response.from,
                 &Message::CasDecision { request: RequestId::NONE, prepared_id, is_commit: false },
@@ -93,8 +93,8 @@ impl Operation for RmwOp {
         if self.is_storing_locally() {
             return Action::Wait;
         }
-        // The row is stored locally, so release the lock without waiting for the other replicas'
-        // acknowledgments.
+        // The local store has finished writing the row, so release the lock without waiting for the other
+        // replicas' acknowledgments.
         self.release(cx);
         let is_overdue = matches!(self.phase, RmwPhase::Background { is_overdue: true });
         let has_all_replies = self.write_round.as_ref().is_none_or(WriteRound::has_all_replies);

@@ -13,8 +13,9 @@ use crate::message::Message;
 use crate::outcome::Failure;
 
 impl RmwOp {
-    /// Fences the previous primary, so that no replica accepts its row from now on. Links deliver messages in
-    /// order, so the read that follows sees any row that was accepted earlier.
+    /// Fences the former primary, so that from now on no replica accepts the row that it may have proposed
+    /// for this RMW. Links deliver messages in order, so the read that follows sees any row that was accepted
+    /// earlier.
     pub(super) fn fence_former_primary(&self, cx: &mut Context<'_>) {
         let Some(Failover { requested_at, .. }) = self.failed_over.filter(|_| self.newest_read.is_none())
         else {
@@ -28,11 +29,12 @@ impl RmwOp {
         }
     }
 
-    /// The `acceptors` that may accept a row of `cell`; `None` if repeating the command is unsafe.
+    /// Narrows `acceptors` to the replicas that may safely accept a row of `cell` after a failover. Returns
+    /// `None` if repeating the command is unsafe. Without a failover, returns `acceptors` unchanged.
     ///
-    /// The first attempt of the RMW may have left a row on one replica that the new primary has not read. For
-    /// a string that is harmless, because the new row supersedes it. But the element rows of a collection are
-    /// merged, so the command would take effect twice.
+    /// The first attempt of the RMW may have stored a row on a replica whose record the new primary has not
+    /// read. For a string that is harmless, because the new row supersedes it. But the element rows of a
+    /// collection are merged, so the command would take effect twice.
     ///
     /// With three replicas, the only permitted acceptor is therefore the replica that is neither the former
     /// nor the new primary. If it accepts the new row, it has not accepted the first attempt, so no replica
@@ -47,8 +49,9 @@ impl RmwOp {
         acceptors.except(former?).filter(|_| self.replicas.len() == 3)
     }
 
-    /// Ends the operation if `record` may already contain this RMW, or if the RMW has failed over to another
-    /// replica.
+    /// Returns an action that ends the operation in two cases: if this node is the new primary and `record`
+    /// may already contain the former primary's row for this RMW, or if this node is the former primary and
+    /// the RMW has failed over to another replica.
     pub(super) fn check_failover(&self, cx: &Context<'_>, record: &Record) -> Option<Action> {
         if self.failed_over.is_some_and(|failover| record.newest_version().hlc > failover.requested_at) {
             return Some(Action::time_out(self.write_quorum().needed(), 0));

@@ -1,9 +1,9 @@
 //! Group commit of the read-modify-writes (RMWs) that wait for the same key.
 //!
-//! While an operation waits for the lock, compatible RMWs on the same key *join* it. Once it holds the lock,
-//! it applies them in order and commits the result as one row in one round trip. A hot key therefore costs
-//! one commit and one message per event-loop iteration instead of one per command, and the waiters need not
-//! acquire the lock one by one.
+//! While an operation waits for the lock, compatible RMWs on the same key *join* it. Once the operation holds
+//! the lock, it applies all RMWs of the group in order and commits the result as one row in one round trip. A
+//! hot key therefore costs one commit and one message per event-loop iteration instead of one per command,
+//! and the waiters need not acquire the lock one by one.
 
 use gyre_storage::{KeyRef, Projection, Record, UnixMillis};
 
@@ -23,7 +23,7 @@ use crate::time::Now;
 
 /// The maximum number of RMWs in a group, excluding the first.
 const JOINED_MAX: usize = 1_023;
-/// The total size of values at which a group accepts no more members.
+/// No more RMWs may join a group once the values of those that have joined total this many bytes.
 const BYTES_MAX: usize = 1 << 20;
 
 /// The RMWs that have joined an operation.
@@ -43,7 +43,8 @@ struct Joined {
     forwarder: Option<Forwarder>,
 }
 
-/// An RMW that is executed by the operation that it joined.
+/// Stands for an RMW that has joined a group. It only waits, because the group's first operation executes the
+/// RMW and reports its outcome.
 #[derive(Debug)]
 pub(crate) struct JoinedOp {
     needed: usize,
@@ -116,7 +117,7 @@ impl Group {
         self.joined.iter().filter_map(|joined| joined.forwarder)
     }
 
-    /// The IDs of all elements that `first` and the other members access; `None` if they need the whole key.
+    /// The IDs of all elements that `first` and the joined RMWs access; `None` if they need the whole key.
     pub(super) fn element_ids(&self, first: &RmwBuf) -> Option<Vec<u8>> {
         let rmws = std::iter::once(first).chain(self.joined.iter().map(|joined| &joined.rmw));
         let mut element_ids = Vec::new();
@@ -126,7 +127,7 @@ impl Group {
         Some(element_ids)
     }
 
-    /// Applies `first` and then the other members to `record`. Returns the combined row and the reply of the
+    /// Applies `first` and then the joined RMWs to `record`. Returns the combined row and the reply of the
     /// last RMW that succeeded, which for increments is the final sum.
     pub(super) fn apply(
         &mut self,
@@ -143,10 +144,12 @@ impl Group {
         RmwEffect { row, reply: last.cloned().unwrap_or(RmwReply::Nil), sibling_alert: None }
     }
 
-    /// Distributes the group's `outcome` to the joined members, and returns the outcome of the first member.
+    /// Derives the outcome of each RMW from the `outcome` of the whole group. Queues the outcomes of the
+    /// joined RMWs to be reported, and returns the outcome of the first RMW.
     pub(super) fn distribute_outcome(&mut self, cx: &mut Context<'_>, outcome: &Outcome) -> Outcome {
         // For increments: if the sum in `outcome` differs from the last sum that was computed here, because
-        // other nodes incremented the counter concurrently, add the difference to every member's reply.
+        // other nodes incremented the counter concurrently, add the difference to the reply of every RMW in
+        // the group.
         let expected = self.replies.iter().rev().find_map(|reply| reply.as_ref().ok());
         let offset = match (outcome, expected) {
             (Outcome::Modified(RmwReply::Integer(sum)), Some(RmwReply::Integer(expected))) => {

@@ -2,8 +2,8 @@
 //!
 //! A client may have several increments of one key in flight, and they must take effect in order. An
 //! operation releases the key's lock before it retries, so that lock alone would let a later increment
-//! overtake an earlier one. Increments therefore first wait in a queue. The queue is a second lock, which
-//! each increment holds until it ends.
+//! overtake an earlier one. Increments therefore first wait in a queue. The queue is implemented as a second
+//! lock: the increment that holds this lock is at the front of the queue, and stays there until it ends.
 
 use super::{RmwOp, RmwPhase};
 use crate::coordinator::context::Context;
@@ -22,9 +22,10 @@ impl RmwOp {
         LockRequest::for_rmw(cx.env.config.node, index, WaitPolicy::Any)
     }
 
-    /// Acquires the key's lock, then continues. Other RMWs may [join](super::group) this one in a group
-    /// commit while it waits. An increment can be joined only until it reaches the front of the queue of
-    /// increments, because a later increment could otherwise overtake those that are still queued.
+    /// Acquires the key's lock, then continues with the read-modify-write (RMW). Other RMWs may
+    /// [join](super::group) this one in a group commit while it waits. Other increments may join an increment
+    /// only until it reaches the front of the queue of increments. One that joined later would overtake the
+    /// increments that are still queued.
     pub(super) fn lock(&mut self, cx: &mut Context<'_>) -> Action {
         assert!(!self.is_locked, "the operation already holds the key's lock");
         let (key_hash, lock_request) = (cx.key.hash64(), self.lock_request(cx));
@@ -50,7 +51,7 @@ impl RmwOp {
         self.lock(cx)
     }
 
-    /// Closes the group to new members.
+    /// Prevents further RMWs from joining this operation's group commit.
     pub(super) fn close_group(&self, cx: &mut Context<'_>) {
         let key_hash = cx.key.hash64();
         if let Ok(entry) = cx.env.open_groups.find_entry(key_hash, |last| *last == (key_hash, cx.op)) {
@@ -65,8 +66,9 @@ impl RmwOp {
         }
     }
 
-    /// Releases whichever of these the operation holds: the key's [reservation](super::resolve), the key's
-    /// lock, and the front of the queue of increments.
+    /// Releases everything that the operation holds: its [reservation](super::resolve) of the key (which
+    /// makes this node reject other writers), the key's lock, and its place at the front of the queue of
+    /// increments.
     pub(super) fn release(&mut self, cx: &mut Context<'_>) {
         if std::mem::take(&mut self.is_reserved) {
             cx.env.config.transactions.release(cx.key.hash64());

@@ -1,18 +1,19 @@
 //! Resolves a compare-and-set (CAS) whose outcome is unknown, because one of the two *acceptors* (the
 //! replicas other than the primary) has rejected the row and the other has not answered.
 //!
-//! The unresponsive acceptor may have stored the row, or may store it when it resumes. If the other two
-//! replicas continued without the row, it would later be merged into their records, although their newer rows
-//! were computed as if that write had never happened. So, like a Paxos proposer that adopts a value that may
-//! have been chosen, the primary completes this CAS before it allows another:
+//! The unresponsive acceptor may have stored the row, or may store it when it resumes. If the primary and the
+//! other acceptor continued without the row, the row would later be merged into their records, although their
+//! newer rows were computed as if that write had never happened. So, like a Paxos proposer that adopts a
+//! value that may have been chosen, the primary completes this CAS before it allows another:
 //!
-//! 1. It *reserves* the key and releases the key's lock. A reservation makes this node reject all other
-//!    writers of the key, whereas the lock makes them wait. Keeping the lock instead could deadlock with a
-//!    transaction that has locked the key on the acceptor.
+//! 1. The primary *reserves* the key and releases the key's lock. A reservation makes this node reject all
+//!    other writers of the key, whereas the lock makes them wait. Keeping the lock instead could deadlock
+//!    with a transaction that has locked the key on the acceptor.
 //! 2. It reads the key at QUORUM, which waits for prepared transactions on the key and repairs an acceptor
 //!    that is behind.
-//! 3. If the key is unchanged, it proposes the same row again. Otherwise the record either includes the row
-//!    or has been changed by a majority that lacked it, and the client is told that the outcome is unknown.
+//! 3. If the key is unchanged, it proposes the same row again. Otherwise there are two possibilities: the
+//!    later writes were computed from the row, or they were accepted by a majority that lacked it. The
+//!    primary cannot tell which, so the client is told that the outcome is unknown.
 
 use gyre_storage::Record;
 
@@ -29,12 +30,13 @@ use crate::level::{Consistency, Level};
 const RESOLVE_ATTEMPTS_MAX: u8 = 3;
 
 impl RmwOp {
-    /// Whether a CAS whose outcome is unknown can still be decided by an acceptor that has rejected it.
+    /// Whether the primary may try to resolve a CAS whose outcome is unknown, by proposing the row again to
+    /// the acceptor that has rejected it.
     pub(super) fn may_resolve(&self) -> bool {
         self.resolve_attempts < RESOLVE_ATTEMPTS_MAX && self.cas.as_ref().is_some_and(|cas| cas.may_repeat())
     }
 
-    /// Reserves the key and starts the read.
+    /// Reserves the key and starts the quorum read (steps 1 and 2 of the [module](self) documentation).
     pub(super) fn resolve(&mut self, cx: &mut Context<'_>) -> Action {
         if !std::mem::replace(&mut self.is_reserved, true) {
             cx.env.config.transactions.reserve(cx.key.hash64());

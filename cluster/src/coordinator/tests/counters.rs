@@ -9,7 +9,7 @@ use crate::rmw::{Rmw, RmwError, RmwReply};
 
 use gyre_storage::{Record, UnixMillis, ValueView, Version};
 
-/// The actor as which the node under test writes its counter cells.
+/// The actor ID of the node under test, which identifies the counter cell that this node writes.
 const ACTOR: u64 = 11;
 
 fn add_at(harness: &mut Harness, delta: i64, level: Consistency) -> Tag {
@@ -25,7 +25,7 @@ fn integer(number: i64) -> Outcome {
 }
 
 impl Harness {
-    /// The row that node 2 is asked to accept.
+    /// The row in the compare-and-set that this node has sent to node 2.
     fn cas_row(&self) -> Record {
         match &self.requests(2)[0].1 {
             Message::Cas { row, .. } => Record::from_row(row),
@@ -112,7 +112,7 @@ fn an_increment_with_an_unknown_outcome_is_not_overwritten_by_the_next_one() {
 }
 
 #[test]
-fn an_error_is_based_on_a_quorum_read_not_on_the_local_record() {
+fn an_increment_returns_an_error_only_if_a_quorum_read_confirms_it() {
     for (local, remote, expected) in [
         (value(5, b"text"), value(5, b"text"), Outcome::Rejected(RmwError::NotAnInteger)),
         (value(5, b"text"), value(6, b"7"), integer(8)),
@@ -151,7 +151,7 @@ fn an_increment_of_an_expired_key_writes_a_new_register() {
 }
 
 #[test]
-fn a_key_that_will_expire_keeps_its_expiry() {
+fn an_increment_keeps_the_expiry_of_its_key() {
     let mut harness = Harness::new();
     let expiry = UnixMillis(WALL_CLOCK.0 + 1_000);
     let expiring = Record::from_register(version(5), Some(expiry), Some(b"40"));
@@ -163,15 +163,15 @@ fn a_key_that_will_expire_keeps_its_expiry() {
 }
 
 #[test]
-fn a_new_actor_does_not_modify_the_cell_of_the_old_one() {
+fn a_restarted_node_does_not_modify_the_counter_cell_of_its_previous_actor() {
     let mut harness = Harness::new();
     let before = counter(ACTOR - 1, 7, Version::ZERO, 30);
     harness.shell.record = Some(before.clone());
     let tag = add(&mut harness, 2);
     let row = harness.cas_row();
     assert_eq!(harness.serve_all(tag, &before), integer(32));
-    // Another replica may have increments of the old actor that this node has lost. After a merge, those
-    // increments still count toward the value.
+    // Another replica may have increments that this node made before its restart, as the previous actor, and
+    // has since lost. After a merge, those increments still count toward the value.
     let more_complete = counter(ACTOR - 1, 8, Version::ZERO, 31).merge(&row);
     assert_eq!(more_complete.merge(&before).view(WALL_CLOCK), Some(ValueView::Integer(33)));
 }
@@ -210,7 +210,7 @@ fn at_level_one_an_increment_needs_only_the_local_store() {
 }
 
 #[test]
-fn without_cas_a_node_with_a_failed_store_rejects_increments() {
+fn at_level_one_a_node_with_a_failed_store_rejects_increments() {
     let mut harness = Harness::new();
     let failed = add_at(&mut harness, 5, ONE);
     harness.commit_batch(false);

@@ -18,7 +18,8 @@ fn keys(keys: u64) -> Vec<KeyCount> {
     vec![KeyCount::default(), KeyCount { keys, expiring: keys, ttl_ms: 10 * keys }]
 }
 
-/// Lets this node's store answer the oldest count request with one key per slot. Returns the requested slots.
+/// Lets this node's store answer the oldest count request, reporting that each requested slot has one key.
+/// Returns the requested slots.
 fn count_locally(harness: &mut Harness) -> SlotSet {
     let (ticket, slots) = harness.shell.counts.remove(0);
     harness.core.on_counted(&mut harness.shell, harness.now, ticket, Some(keys(slots.len() as u64)));
@@ -37,7 +38,7 @@ fn count_on_peer(harness: &mut Harness, node: u64) -> SlotSet {
 }
 
 #[test]
-fn a_replica_of_all_slots_counts_without_messages() {
+fn a_node_that_stores_all_slots_counts_the_keys_without_asking_peers() {
     let mut harness = Harness::new();
     let tag = start_count(&mut harness);
     assert!(harness.shell.sent.is_empty());
@@ -73,7 +74,7 @@ fn every_slot_is_counted_exactly_once_even_if_replicas_fail() {
 }
 
 #[test]
-fn a_slot_without_a_live_replica_fails_the_count() {
+fn counting_fails_if_a_slot_has_no_live_replica() {
     let mut harness = Harness::with_nodes(6, |_| true);
     (2..=4).for_each(|node| harness.disconnect(node));
     let tag = start_count(&mut harness);

@@ -1,5 +1,5 @@
-//! Primary failover: read-modify-writes (RMWs) whose first primary rejects them, stops, or becomes
-//! unresponsive.
+//! Tests of failover: what happens to a read-modify-write (RMW) if the primary to which it was first
+//! forwarded declines to execute it, stops, or becomes unresponsive.
 
 use std::time::Duration;
 
@@ -16,8 +16,8 @@ use crate::rmw::{Rmw, RmwReply, put_command};
 const ADD: Rmw<'static> = Rmw::Add { delta: 1 };
 const APPEND: Rmw<'static> = Rmw::Append { value: b"!", bytes_max: 100 };
 
-/// A cluster of four nodes. Node 1 is not a replica of the key. Node 2 is the key's primary, and node 3 is
-/// the next replica in the preference list.
+/// Returns a harness with four nodes. Node 1 is not a replica of the key. Node 2 is the key's primary, and
+/// node 3 is the next replica in the preference list.
 fn harness() -> Harness {
     Harness::with_nodes(4, |replicas| {
         replicas[..2] == [NodeId(2), NodeId(3)] && !replicas.contains(&NodeId(1))
@@ -52,7 +52,7 @@ fn if_the_first_replica_declines_the_second_becomes_primary() {
 }
 
 #[test]
-fn an_rmw_unanswered_at_a_graceful_shutdown_goes_to_the_next_replica() {
+fn an_rmw_goes_to_the_next_replica_if_its_primary_shuts_down_gracefully_without_answering() {
     let mut harness = harness();
     let (first, second) = (harness.rmw(&ADD, (ONE, ONE)), harness.rmw(&ADD, (ONE, ONE)));
     harness.reply(2, |_, request| Message::RmwResult {
@@ -73,6 +73,7 @@ fn an_rmw_unanswered_at_a_graceful_shutdown_goes_to_the_next_replica() {
 fn an_rmw_fails_over_at_most_once_and_an_increment_never_does() {
     let mut harness = harness();
     let increment = harness.rmw(&ADD, (QUORUM, QUORUM));
+    // An RMW that reads at the level ONE does not fail over either.
     let at_one = harness.rmw(&APPEND, (ONE, QUORUM));
     let append = harness.rmw(&APPEND, (QUORUM, QUORUM));
     harness.freeze([2]);
@@ -129,11 +130,12 @@ fn an_rmw_that_may_have_been_applied_is_not_applied_again() {
     assert!(harness.shell.row_batch.is_empty() && harness.shell.locks.is_empty());
 }
 
-/// A push has failed over from node 3 to this node. Node 2 may have accepted the first attempt without node 3
-/// knowing it. If node 3 could accept the second attempt, the element might be pushed twice, so only node 2
-/// is asked. The simulation found this bug with seeds 3005 and 3060 on five nodes.
+/// An `RPUSH` has failed over from node 3 to this node. Node 2 may have accepted the compare-and-set of node
+/// 3 without node 3 having learned of that. If node 3 were then allowed to accept this node's
+/// compare-and-set, the element would be pushed twice. This node therefore sends its compare-and-set only to
+/// node 2. The simulation found this bug with seeds 3005 and 3060 on five nodes.
 #[test]
-fn the_former_primary_is_not_asked_to_accept_a_push_that_has_failed_over() {
+fn the_former_primary_is_not_asked_to_accept_an_rpush_that_has_failed_over() {
     let mut commands = Vec::new();
     put_command(&mut commands, b"rpush", [&b"job"[..]].into_iter());
     let mut harness = Harness::new();
@@ -186,7 +188,7 @@ fn a_replica_rejects_the_cas_of_a_fenced_primary() {
 }
 
 #[test]
-fn a_primary_that_resumes_rejects_an_rmw_that_has_failed_over() {
+fn a_former_primary_rejects_an_rmw_that_has_already_failed_over_to_another_node() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(1, b"old"));
     harness.shell.fenced_until = REQUESTED_AT;
@@ -196,8 +198,10 @@ fn a_primary_that_resumes_rejects_an_rmw_that_has_failed_over() {
     assert!(harness.shell.sent.is_empty() && harness.shell.locks.is_empty());
 }
 
+/// If the command failed over, the new primary would not see a row that only fallbacks store, and would
+/// apply the command a second time.
 #[test]
-fn a_primary_that_needs_fallbacks_declines_a_command_that_may_fail_over() {
+fn a_primary_that_needs_fallbacks_for_a_quorum_declines_a_command_that_may_fail_over() {
     let mut harness =
         Harness::with_nodes(6, |replicas| replicas[0] == NodeId(1) && !replicas.contains(&NodeId(6)));
     harness.replicas.clone()[1..].iter().for_each(|replica| harness.disconnect(replica.0));

@@ -1,11 +1,11 @@
-//! Tests of epoch fencing. A node announces to its peers the epoch of the ring by which it routes requests.
-//! Once a node has set a fence at an epoch, it rejects the requests of peers that have not announced that
-//! epoch.
+//! Tests of epoch fencing. Each version of the ring has a sequence number, its epoch. A node tells its peers
+//! the epoch of the ring that it uses to route requests. Once a node has set a fence at an epoch, it rejects
+//! the requests of peers that have not announced that epoch.
 
 use super::*;
 
-/// Returns a harness in epoch 1, in which node 1 is the first of three replicas. Also returns the ring of the
-/// next epoch, in which node 4 has replaced node 1 for every key.
+/// Returns a harness whose ring has epoch 1, and in which node 1 is the first of three replicas. Also returns
+/// the ring of the next epoch, in which node 4 has replaced node 1 for every key.
 fn harness() -> (Harness, Arc<Ring>) {
     let mut harness = Harness::new();
     harness.core.resume_at_epoch(1);
@@ -39,6 +39,8 @@ fn the_new_epoch_is_announced_once_operations_on_the_old_ring_have_ended() {
     harness.core.set_ring(next, 2);
     harness.advance_ms(1);
     assert_eq!(announced(&harness, 2), None, "the write is still in flight on the old ring");
+    // `fence` tries to set a fence at the given epoch, and returns whether the fence is set. The argument
+    // `true` forces the fence, which means that it does not wait for peers to announce the epoch.
     assert!(!harness.core.fence(2, true), "even a forced fence waits for this node's own operations");
     harness.commit_batch(true);
     harness.serve(2, &Record::ABSENT);
@@ -58,7 +60,7 @@ fn a_fence_rejects_peers_that_have_not_announced_its_epoch() {
     assert!(!harness.core.fence(2, false), "a peer may still route requests by the old ring");
     receive_read(&mut harness);
     assert!(matches!(harness.responses()[..], [Message::Found { .. }]));
-    // The argument `true` forces the fence: it is set without waiting for peers to announce the new epoch.
+    // A forced fence (the argument `true`) is set even though the peer has not announced the new epoch.
     assert!(harness.core.fence(2, true));
     receive_read(&mut harness);
     let rejection = Message::Failed { request: PEER_REQUEST_ID, reason: Reason::NotReplica };
@@ -69,7 +71,7 @@ fn a_fence_rejects_peers_that_have_not_announced_its_epoch() {
 }
 
 #[test]
-fn an_rmw_routed_by_the_former_ring_is_served_until_that_ring_is_fenced() {
+fn an_rmw_routed_by_the_old_ring_is_served_until_the_fence_is_set() {
     let (mut harness, next) = harness();
     receive_epoch(&mut harness, 1);
     harness.core.set_ring(next, 2);
@@ -78,8 +80,9 @@ fn an_rmw_routed_by_the_former_ring_is_served_until_that_ring_is_fenced() {
     assert!(harness.responses().is_empty(), "this node executes the RMW");
     assert!(!harness.shell.locks.is_empty());
     harness.advance_ms(2_000);
-    // A peer that routes by the new ring never forwards an RMW to this node, and the fence rejects peers that
-    // route by the old ring. Once the fence is set, this node therefore stops acting as primary.
+    // A peer that routes by the new ring never forwards a read-modify-write (RMW) to this node, and the fence
+    // rejects peers that route by the old ring. Once the fence is set, this node therefore stops acting as
+    // primary.
     receive_epoch(&mut harness, 2);
     harness.advance_ms(1);
     assert!(harness.core.fence(2, false));

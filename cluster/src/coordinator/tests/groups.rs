@@ -1,4 +1,5 @@
-//! Group commit of the read-modify-writes that wait for one key's lock.
+//! Tests of group commit: read-modify-writes (RMWs) that wait for the lock of the same key form a *group*,
+//! and are committed together as one row.
 
 use gyre_collections::{CollectionError, CollectionReply};
 use gyre_storage::Record;
@@ -61,7 +62,7 @@ fn waiting_commands_commit_as_one_row_with_separate_replies() {
 }
 
 #[test]
-fn waiting_increments_commit_as_one_row_with_separate_sums() {
+fn waiting_increments_commit_as_one_row_and_each_returns_its_own_result() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(5, b"9223372036854775800"));
     let first = add(&mut harness, 2);
@@ -81,7 +82,7 @@ fn waiting_increments_commit_as_one_row_with_separate_sums() {
 }
 
 #[test]
-fn only_compatible_rmws_of_the_same_level_form_a_group() {
+fn only_consecutive_rmws_of_the_same_kind_and_consistency_level_form_a_group() {
     let mut harness = Harness::new();
     add(&mut harness, 1);
     add(&mut harness, 1);
@@ -117,7 +118,7 @@ fn all_commands_of_a_group_time_out_with_its_first_command() {
 }
 
 #[test]
-fn a_group_has_the_request_time_of_its_oldest_command() {
+fn the_cas_of_a_group_carries_the_request_time_of_its_oldest_command() {
     let mut harness = Harness::new();
     start_command(&mut harness, &[b"sadd", b"a"]);
     let local = start_command(&mut harness, &[b"sadd", b"b"]);

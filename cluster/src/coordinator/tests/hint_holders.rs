@@ -5,8 +5,8 @@
 use super::*;
 use crate::gossip::HintTargetSet;
 
-/// A harness in which node 1 is the first of three replicas. Also returns the other two replicas and the two
-/// possible fallbacks.
+/// Returns a harness with five nodes, in which node 1 is the first of three replicas. Also returns the other
+/// two replicas, and the two remaining nodes, which can act as fallbacks.
 fn harness() -> (Harness, [u64; 2], [u64; 2]) {
     let harness = Harness::with_nodes(5, |replicas| replicas[0] == NodeId(1));
     let others = [harness.replicas[1].0, harness.replicas[2].0];
@@ -24,7 +24,7 @@ fn contacted(harness: &Harness) -> Vec<u64> {
 }
 
 #[test]
-fn a_stale_replica_is_skipped_if_the_others_form_a_quorum() {
+fn a_stale_replica_is_skipped_if_the_other_replicas_form_a_quorum() {
     let (mut harness, [stale, current], [hint_holder, _]) = harness();
     harness.core.set_hint_targets(NodeId(hint_holder), hint_targets(&[stale]));
     let tag = harness.read(QUORUM);
@@ -44,6 +44,7 @@ fn stale_replicas_count_only_together_with_their_hint_holders() {
     stale.iter().for_each(|&node| harness.serve(node, &Record::ABSENT));
     assert!(harness.is_pending(tag), "all replicas agree, but two may have missed the same write");
     let newest = value(7, b"new");
+    // The hint holder is asked for its digest first, and then for its record.
     harness.serve(hint_holder, &newest);
     harness.serve(hint_holder, &newest);
     // Read repair stores the row on two replicas before the read returns it. The hint holder and the other
@@ -78,7 +79,7 @@ fn a_hint_holder_that_lacks_the_key_or_is_down_does_not_block_a_read() {
 }
 
 #[test]
-fn a_returned_replica_is_stale_until_gossip_has_reported_its_hint_holders() {
+fn a_replica_that_reconnects_counts_as_stale_until_gossip_has_had_time_to_report_its_hint_holders() {
     let (mut harness, others, hint_holders) = harness();
     for node in others {
         harness.disconnect(node);
@@ -94,7 +95,7 @@ fn a_returned_replica_is_stale_until_gossip_has_reported_its_hint_holders() {
 }
 
 #[test]
-fn an_increment_reads_the_hint_holder_if_the_replicas_are_stale() {
+fn an_increment_reads_from_the_hint_holder_if_the_replicas_are_stale() {
     let (mut harness, stale, [hint_holder, _]) = harness();
     harness.core.set_hint_targets(NodeId(hint_holder), hint_targets(&[1, stale[0], stale[1]]));
     let tag = harness.rmw(&Rmw::Add { delta: 1 }, (QUORUM, QUORUM));

@@ -1,5 +1,6 @@
-//! Unit tests of the coordinator. They run it with a mock shell (its I/O layer), play the part of the other
-//! nodes, and check which messages it sends and when it reports an outcome.
+//! Unit tests of the coordinator. Each test runs a coordinator with a mock shell (I/O layer) and plays the
+//! part of the other nodes. It checks which messages the coordinator sends, and when the coordinator reports
+//! an outcome.
 //!
 //! The coordinator under test runs on node 1, which the tests call "this node".
 
@@ -68,7 +69,7 @@ struct Sent {
     is_answered: bool,
 }
 
-/// A shell that records calls and returns scripted results.
+/// A shell that records the coordinator's calls, and returns the results that the test has set up.
 #[derive(Default)]
 struct MockShell {
     sent: Vec<Sent>,
@@ -82,7 +83,8 @@ struct MockShell {
     log: BTreeMap<Vec<u8>, Vec<u8>>,
     /// Whether all slots are incomplete, as after the loss of a disk.
     has_lost_rows: bool,
-    /// Hints stored locally: the target and the version that it missed.
+    /// The hints stored on this node, each as the replica that has missed a write and the version of that
+    /// write.
     hints: Vec<(NodeId, Version)>,
     dropped_hints: usize,
     flushes: Vec<(Ticket, DatabaseRange, Version)>,
@@ -97,7 +99,8 @@ struct MockShell {
     newest_rmw: Hlc,
     /// The timestamp of the newest RMW whose outcome is unknown, on any key.
     newest_in_doubt: Hlc,
-    /// RMWs requested up to this time have failed over to another node.
+    /// The time of the failover fence: RMWs that were requested up to this time have failed over to a new
+    /// primary, so this node rejects them if they come from the former primary.
     fenced_until: Hlc,
     /// If set, the record that is returned to reads that need only versions. It stands for the record of a
     /// large string whose value has not been loaded.
@@ -109,7 +112,7 @@ struct MockShell {
     stalled: HashMap<NodeId, MonoMicros>,
     has_store_failed: bool,
     locks: HashMap<u64, LockedKey<OpId>>,
-    /// Locks that have passed to a waiting operation, which has not been notified yet.
+    /// Locks that have been granted to waiting operations. These operations have not been notified yet.
     granted_locks: Vec<(OpId, u64)>,
     finished: Vec<(Tag, Outcome)>,
     receipts: HashMap<Tag, Receipt>,
@@ -234,6 +237,7 @@ impl Shell for MockShell {
 
 /// A coordinator on node 1 of a cluster with three replicas per key. Initially, all peers are alive.
 struct Harness {
+    /// The coordinator under test.
     core: Coordinator,
     shell: MockShell,
     now: Now,
@@ -246,7 +250,7 @@ struct Harness {
 }
 
 impl Harness {
-    /// Creates a cluster of three nodes, and chooses a key of which node 1 is the first replica.
+    /// Creates a cluster of three nodes, and chooses a key whose first replica is node 1.
     fn new() -> Harness {
         Harness::with_nodes(3, |replicas| replicas[0] == NodeId(1))
     }
@@ -268,7 +272,8 @@ impl Harness {
         let now = Now { mono: MonoMicros(1_000_000), wall: WALL_CLOCK };
         (2..=nodes).for_each(|peer| core.peer_up(&mut shell, NodeId(peer)));
         // Pretend that the peers connected long ago, so that none of them is assumed to be waiting for hinted
-        // handoff, and a peer that disconnects immediately counts as down.
+        // handoff. Also pretend that this node started long ago, so that it treats a peer as down as soon as
+        // the peer disconnects.
         core.env.peers.hint_holders = HintHolders::default();
         core.env.peers.settled_at = Some(MonoMicros(0));
         Harness { core, shell, now, clock, key, replicas, last_tag: 0 }
@@ -301,7 +306,7 @@ impl Harness {
         tag
     }
 
-    /// The peer `node` forwards an RMW to this node, with the request ID [`PEER_REQUEST_ID`].
+    /// Lets the peer `node` forward an RMW to this node, with the request ID [`PEER_REQUEST_ID`].
     fn forward_from(&mut self, node: u64, rmw: Rmw<'_>, levels: impl Into<Levels>) {
         self.receive_rmw(node, rmw, levels, false);
     }
@@ -375,8 +380,8 @@ impl Harness {
         self.reply(node, |_, request| Message::Failed { request, reason: Reason::Storage });
     }
 
-    /// Commits this node's current batch. The commit succeeds if `is_stored` is set, and otherwise fails with
-    /// a storage error.
+    /// Commits this node's current batch of rows and transaction log updates to the mock store. The commit
+    /// succeeds if `is_stored` is set, and otherwise fails with a storage error.
     fn commit_batch(&mut self, is_stored: bool) {
         let row_batch = std::mem::take(&mut self.shell.row_batch);
         for (ticket, key, value) in std::mem::take(&mut self.shell.log_batch) {
@@ -457,8 +462,8 @@ fn value(hlc: u64, value: &[u8]) -> Record {
     Record::from_register(version(hlc), None, Some(value))
 }
 
-/// The record of one counter cell, written at `hlc`: `actor` has added `sum` to the value whose version is
-/// `base`.
+/// The record of one counter cell, written at `hlc`: `actor` has added a total of `sum` to the string value
+/// that has the version `base`.
 fn counter(actor: u64, hlc: u64, base: Version, sum: i64) -> Record {
     Record::from_row(&Row {
         key: KeyRef::new(0, b""),

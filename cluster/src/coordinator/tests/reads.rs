@@ -1,4 +1,5 @@
-//! Reads: digests, blocking read repair and hedged requests.
+//! Tests of reads: the comparison of digests, blocking read repair, and hedging. To *hedge* a slow read is to
+//! send its request to one more replica.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +21,7 @@ fn a_read_at_level_one_is_local_and_sends_no_message() {
 }
 
 #[test]
-fn a_quorum_read_needs_one_digest_that_agrees() {
+fn a_quorum_read_needs_one_peer_whose_digest_matches_the_local_record() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(1, b"v"));
     let tag = harness.read(QUORUM);
@@ -90,13 +91,14 @@ fn large_records_are_compared_by_digest_several_times_before_they_are_fetched() 
 }
 
 #[test]
-fn a_large_collection_is_sent_only_if_the_whole_key_is_requested() {
+fn a_large_collection_is_sent_only_if_the_reader_requests_it_regardless_of_its_size() {
     let mut patch = Patch::default();
     patch.put(ElementId { kind: ElementKind::Hash, raw: 7 }, b"field", &[0; 99_999]);
     let (key, patch) = (KeyRef::new(0, b"k"), patch.into_bytes());
     let row = Row { key, cell: Cell::Patch, version: version(1), expiry: None, body: Body::Value(&patch) };
     let large = Record::from_row(&row);
-    // Another node reads from this one.
+    // Node 2 reads from this node. With `Projection::Whole`, it requests the whole record in any case. With
+    // `Projection::WholeIfReady`, it lets this node refuse if the key holds a large collection.
     let (whole, whole_if_ready) = (Projection::Whole, Projection::WholeIfReady);
     for (stored, projection, is_sent) in [
         (large.clone(), whole, true),
@@ -116,7 +118,8 @@ fn a_large_collection_is_sent_only_if_the_whole_key_is_requested() {
 }
 
 /// A removed element does not affect the digest, so two replicas can have the same digest although only one
-/// of them has the element's tombstone. The simulation found this bug with seed 1409 on three nodes.
+/// of them has the element's tombstone. The read must still fetch that tombstone, or the removed element
+/// reappears in the merged record. The simulation found such a bug with seed 1409 on three nodes.
 #[test]
 fn a_merge_includes_the_element_tombstones_of_a_replica_whose_digest_matches() {
     let element = |raw_id, hlc, is_removed| {
@@ -169,7 +172,7 @@ fn a_stale_replica_is_repaired_before_the_reply() {
 }
 
 #[test]
-fn a_replica_that_dies_before_its_repair_is_replaced() {
+fn if_a_replica_dies_during_read_repair_another_replica_is_repaired_instead() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(2, b"new"));
     let tag = harness.read(QUORUM);
@@ -218,7 +221,7 @@ fn the_hedge_delay_follows_the_latency_of_peers() {
 }
 
 #[test]
-fn a_failed_replica_is_replaced_immediately_until_none_remains() {
+fn when_a_replica_fails_a_read_immediately_asks_another_and_fails_if_none_is_left() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(1, b"v"));
     let tag = harness.read(QUORUM);
@@ -329,7 +332,7 @@ fn reads_end_at_their_deadline() {
 }
 
 #[test]
-fn a_cluster_that_has_not_bootstrapped_is_unavailable() {
+fn reads_fail_as_unavailable_before_the_cluster_has_bootstrapped() {
     let mut harness = Harness::new();
     harness.core.set_ring(std::sync::Arc::new(crate::ring::Ring::empty()), 1);
     let tag = harness.read(QUORUM);
@@ -337,7 +340,7 @@ fn a_cluster_that_has_not_bootstrapped_is_unavailable() {
 }
 
 #[test]
-fn an_inspection_reports_the_record_of_each_replica() {
+fn inspect_replicas_reports_the_record_of_each_replica() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(1, b"v"));
     harness.disconnect(3);
@@ -345,7 +348,7 @@ fn an_inspection_reports_the_record_of_each_replica() {
     let name = harness.key.clone();
     harness.core.inspect_replicas(&mut harness.shell, harness.now, tag, KeyRef::new(0, name.as_bytes()));
     harness.serve(2, &value(2, b"w"));
-    let Outcome::Replicas(replicas) = harness.outcome(tag) else { panic!("not an inspection") };
+    let Outcome::Replicas(replicas) = harness.outcome(tag) else { panic!("unexpected outcome") };
     let state_of = |node| replicas.iter().find(|(id, _)| *id == NodeId(node)).unwrap().1.clone();
     assert_eq!(state_of(1), ReplicaState::Record(value(1, b"v")));
     assert_eq!(state_of(2), ReplicaState::Record(value(2, b"w")));
@@ -398,7 +401,7 @@ fn read_during_writes(before: Record, after: Record, lagging: &Record) -> Outcom
 }
 
 #[test]
-fn a_read_does_not_return_an_increment_without_its_base() {
+fn a_read_does_not_return_an_increment_without_the_value_to_which_it_was_added() {
     let (old, new) = (counter(7, 2, version(1), 2), counter(7, 4, version(3), 1));
     let (before, lagging) = (value(1, b"55").merge(&old), value(1, b"55").merge(&new));
     for register in [value(3, b"58"), value(5, b"60")] {
@@ -408,7 +411,7 @@ fn a_read_does_not_return_an_increment_without_its_base() {
 }
 
 #[test]
-fn a_read_does_not_return_an_element_without_those_written_before_it() {
+fn a_read_does_not_return_an_element_without_the_elements_written_before_it() {
     let fields = |numbers: &[u8]| {
         numbers.iter().fold(Record::ABSENT, |all, &number| {
             let mut patch = Patch::default();
@@ -418,14 +421,14 @@ fn a_read_does_not_return_an_element_without_those_written_before_it() {
             all.merge(&Record::from_row(&row))
         })
     };
-    // The fields were written in ascending order. Field 5 arrived during the read and is left out of the
-    // result, which would otherwise have a gap at field 4.
+    // The fields were written in ascending order. Field 5 arrived during the read, but neither replica has
+    // field 4. Field 5 is left out of the result, which would otherwise have a gap.
     let outcome = read_during_writes(fields(&[1]), fields(&[1, 2, 3, 5]), &fields(&[1, 3]));
     assert_eq!(outcome, Outcome::Record(fields(&[1, 2, 3])));
 }
 
 #[test]
-fn large_records_are_fetched_once_the_digests_stop_changing_whichever_replica_replies_first() {
+fn large_records_are_fetched_once_their_digests_stop_changing_even_if_replicas_reply_in_turns() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(1, &[1; 99_999]));
     harness.read(QUORUM);

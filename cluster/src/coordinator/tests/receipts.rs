@@ -21,14 +21,14 @@ impl Harness {
         self.shell.receipts.get(&tag).copied()
     }
 
-    /// The current acknowledgment count of the write `tag`, and whether that count is final.
+    /// How many nodes have acknowledged the write `tag` so far, and whether that count is final.
     #[track_caller]
     pub(super) fn ack_state(&self, tag: Tag) -> (u8, bool) {
         let receipt = self.core.refresh_receipt(self.receipt(tag).expect("a write has a receipt"));
         (receipt.acked, receipt.pending.is_none())
     }
 
-    /// `node` acknowledges the oldest row that it was sent.
+    /// Lets `node` acknowledge the oldest row that it was sent and has not acknowledged yet.
     fn acknowledge_row(&mut self, node: u64) {
         self.reply(node, |_, request| Message::Applied { request });
     }
@@ -39,7 +39,7 @@ impl Harness {
         self.rmw(&Rmw::Collection { commands: &commands }, (QUORUM, QUORUM))
     }
 
-    /// `node` replies to every request of a transaction as a healthy participant does.
+    /// Lets `node` reply to every request of a transaction as a healthy participant would.
     fn reply_as_participant(&mut self, node: u64) {
         let is_request =
             |message: &Message<'_>| matches!(message, Message::Prepare { .. } | Message::Paxos { .. });
@@ -54,7 +54,7 @@ impl Harness {
 }
 
 #[test]
-fn each_write_counts_its_own_acks_until_its_deadline() {
+fn the_acks_of_each_write_are_counted_separately_until_its_deadline() {
     let mut harness = Harness::new();
     let (first, second) = (harness.set(b"1", ONE), harness.set(b"2", ONE));
     harness.commit_batch(true);
@@ -66,7 +66,7 @@ fn each_write_counts_its_own_acks_until_its_deadline() {
 }
 
 #[test]
-fn a_write_that_timed_out_counts_its_acks_and_a_rejected_one_has_no_receipt() {
+fn a_write_that_timed_out_has_a_receipt_with_its_acks_but_a_rejected_write_has_none() {
     let mut harness = Harness::new();
     let tag = harness.set(b"v", ALL);
     harness.commit_batch(true);
@@ -113,9 +113,9 @@ fn a_primary_sends_the_receipt_with_its_reply() {
     harness.acknowledge_row(3);
     assert_eq!(harness.core.refresh_receipt(receipt), Receipt::finalized(3));
 
-    // A pending receipt refers to the *ledger*, the table in which the issuing process counts
-    // acknowledgments. A receipt that was issued before a restart refers to another ledger, so its count can
-    // no longer rise.
+    // A receipt whose count is not final refers to a *ledger*, the table in which the process that issued the
+    // receipt counts acknowledgments. A receipt that was issued before a restart refers to another ledger, so
+    // its count can no longer rise.
     let range = receipt.pending.unwrap();
     let ledger = LedgerId { process: range.ledger.process + 1, ..range.ledger };
     let before_restart = Receipt { pending: Some(LedgerRange { ledger, ..range }), ..receipt };
@@ -133,7 +133,7 @@ fn a_forwarded_write_has_the_receipt_of_its_primary_or_an_unknown_count_if_the_r
 }
 
 #[test]
-fn a_transaction_counts_the_replicas_that_have_applied_it() {
+fn the_receipt_of_a_transaction_counts_the_replicas_that_have_applied_its_rows() {
     let mut harness = Harness::new();
     let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
     harness.reply_as_participant(2);
@@ -144,8 +144,10 @@ fn a_transaction_counts_the_replicas_that_have_applied_it() {
     assert_eq!(harness.ack_state(tag), (3, true));
 }
 
+/// A flush affects every slot, so its receipt assumes the worst case: that all members that lack the flush
+/// version are replicas of the same slot.
 #[test]
-fn a_flush_counts_every_member_without_the_flush_version_as_a_missing_replica() {
+fn the_receipt_of_a_flush_counts_one_replica_fewer_for_each_member_that_lacks_the_flush_version() {
     let mut harness = Harness::with_nodes(5, |_| true);
     let tag = harness.tag();
     harness.core.flush(&mut harness.shell, harness.now, tag, DatabaseRange::single(0), QUORUM);

@@ -1,4 +1,4 @@
-//! Transactions whose coordinator or participants fail.
+//! Tests of transactions whose coordinator or participants fail during the commit.
 
 use std::sync::Arc;
 
@@ -21,8 +21,8 @@ use crate::transaction::{Intent, TransactionId};
 const FIRST_BALLOT: Ballot = Ballot { round: 1, node: 1 };
 const COORDINATOR_VOTE: Vote = Vote { ballot: Ballot::ZERO, decision: Decision::Commit };
 
-/// Returns a harness in which this node has prepared a transaction that writes the harness's key. Node 2
-/// coordinates that transaction, and its ID is `id(5)`.
+/// Returns a harness in which this node has prepared a transaction that writes the harness's key. That
+/// transaction has the ID `id(5)`, and is coordinated by node 2.
 fn prepared_harness() -> Harness {
     let mut harness = Harness::new();
     harness.prepare_keys(5, &[&harness.key.clone()]);
@@ -64,7 +64,8 @@ impl Harness {
         self.shell.record != Some(Record::ABSENT)
     }
 
-    /// Node 3 reads the harness's key at `level`. Returns the replies that this node has sent immediately.
+    /// Lets node 3 read the harness's key from this node at `level`. Returns the replies that this node has
+    /// sent immediately.
     fn read_for_peer(&mut self, level: impl Into<Level>) -> Vec<Message<'_>> {
         self.shell.responses.clear();
         let name = self.key.clone();
@@ -81,7 +82,7 @@ impl Harness {
 }
 
 #[test]
-fn when_the_coordinator_dies_the_votes_of_a_majority_decide_within_a_tick() {
+fn when_the_coordinator_dies_a_participant_immediately_recovers_the_transaction_with_a_majority() {
     for (accepted, decision) in [(None, Decision::Abort), (Some(COORDINATOR_VOTE), Decision::Commit)] {
         let mut harness = prepared_harness();
         harness.disconnect(2);
@@ -109,7 +110,7 @@ fn when_the_coordinator_dies_the_votes_of_a_majority_decide_within_a_tick() {
 /// coordinator is unreachable, the other nodes cannot tell whether it is still running or has left the
 /// cluster.
 #[test]
-fn the_record_of_an_abort_is_kept_while_a_coordinator_outside_the_ring_may_still_propose() {
+fn a_decision_to_abort_is_kept_while_a_coordinator_outside_the_ring_may_still_propose_to_commit() {
     let (mut harness, mut members) = (Harness::new(), members());
     members.nodes.push(NodeId(9));
     let (id, started_at) = (TransactionId(Version { hlc: Hlc(5), node: 9 }), Hlc(5));
@@ -148,7 +149,7 @@ fn the_record_of_an_abort_is_kept_while_a_coordinator_outside_the_ring_may_still
 }
 
 #[test]
-fn a_coordinator_that_was_paused_beyond_its_timeout_does_not_propose() {
+fn a_coordinator_that_was_paused_beyond_its_timeout_does_not_propose_to_commit() {
     let mut harness = Harness::new();
     let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
     harness.now.mono = harness.now.mono + std::time::Duration::from_secs(60);
@@ -213,7 +214,7 @@ fn an_acceptor_that_may_have_lost_its_votes_abstains() {
 }
 
 #[test]
-fn a_prepare_that_arrives_after_a_recovery_is_rejected() {
+fn a_prepare_request_is_rejected_if_the_transaction_has_already_been_aborted() {
     let mut harness = Harness::new();
     harness.receive_paxos(3, 5, PaxosRequest::Decide(Decision::Abort));
     harness.commit_batch(true);
@@ -252,7 +253,7 @@ fn the_decision_is_kept_for_a_participant_that_disconnects_after_it_has_prepared
 }
 
 #[test]
-fn a_coordinator_that_is_partitioned_after_its_vote_keeps_the_intent() {
+fn a_coordinator_that_loses_its_peers_after_it_has_voted_keeps_the_intent() {
     let mut harness = Harness::new();
     harness.disconnect(3);
     let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
@@ -281,7 +282,7 @@ fn a_coordinator_does_not_vote_after_its_node_has_acknowledged_an_abort() {
 }
 
 #[test]
-fn a_quorum_read_waits_for_an_intent_and_a_read_at_one_does_not() {
+fn a_quorum_read_waits_for_an_intent_but_a_read_at_level_one_does_not() {
     let mut harness = prepared_harness();
     assert_eq!(harness.read_for_peer(ONE).len(), 1);
     assert!(harness.read_for_peer(QUORUM).is_empty());
@@ -291,7 +292,7 @@ fn a_quorum_read_waits_for_an_intent_and_a_read_at_one_does_not() {
 }
 
 #[test]
-fn without_fallbacks_an_intent_in_doubt_fails_sloppy_reads_too() {
+fn in_a_cluster_without_fallbacks_both_strict_and_sloppy_reads_fail_on_an_intent_in_doubt() {
     for level in [Level::strict(QUORUM), QUORUM.into()] {
         let mut harness = prepared_harness();
         harness.read_for_peer(level);
@@ -314,7 +315,7 @@ fn a_participant_postpones_the_recovery_of_a_large_transaction_even_if_its_own_i
 }
 
 #[test]
-fn a_log_deletion_that_a_full_disk_rejects_is_retried() {
+fn the_deletion_of_a_log_entry_is_retried_if_it_fails_because_the_disk_is_full() {
     let mut harness = prepared_harness();
     harness.receive_from(2, Message::Cancel { request: RequestId(5), transaction: id(5) });
     harness.advance_ms(50);
@@ -382,7 +383,7 @@ fn tombstone_gc_keeps_tombstones_that_are_newer_than_the_rows_of_an_intent() {
 }
 
 #[test]
-fn a_fence_waits_for_intents_of_the_earlier_ring() {
+fn the_fence_for_a_new_ring_is_not_set_while_an_intent_prepared_under_an_earlier_ring_remains() {
     let mut harness = prepared_harness();
     harness.core.set_ring(Arc::clone(&harness.core.env.ring), 2);
     harness.advance_ms(1);

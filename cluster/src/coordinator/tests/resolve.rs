@@ -1,6 +1,6 @@
-//! Tests of a compare-and-set (CAS) whose outcome is unknown: one of the two other replicas has rejected it,
-//! and the second has not replied but may have stored the row. The primary resolves such a CAS by reading the
-//! key and proposing the same row again.
+//! Tests of a compare-and-set (CAS) whose outcome is unknown: the primary has proposed a row to two replicas,
+//! of which one has rejected it, while the other has not replied but may have stored the row. The primary
+//! settles the outcome of such a CAS by reading the key and proposing the same row again.
 
 use gyre_storage::{KeyRef, Record, Version};
 
@@ -57,7 +57,7 @@ fn the_same_row_is_proposed_again_before_any_other_write() {
 }
 
 #[test]
-fn the_outcome_is_unknown_if_the_key_has_changed() {
+fn the_outcome_remains_unknown_if_the_key_has_changed() {
     let mut harness = Harness::new();
     let (tag, _) = start_in_doubt_cas(&mut harness);
     let other = value(1, b"other");
@@ -69,7 +69,7 @@ fn the_outcome_is_unknown_if_the_key_has_changed() {
 }
 
 #[test]
-fn the_outcome_is_unknown_if_the_read_fails() {
+fn the_outcome_remains_unknown_if_the_key_cannot_be_read() {
     let mut harness = Harness::new();
     let (tag, _) = start_in_doubt_cas(&mut harness);
     harness.reply(2, |_, request| Message::Failed { request, reason: Reason::InDoubt });
@@ -77,7 +77,7 @@ fn the_outcome_is_unknown_if_the_read_fails() {
 }
 
 #[test]
-fn the_number_of_attempts_is_limited() {
+fn the_row_is_proposed_again_only_a_limited_number_of_times() {
     let mut harness = Harness::new();
     let (tag, _) = start_in_doubt_cas(&mut harness);
     for _ in 0..3 {

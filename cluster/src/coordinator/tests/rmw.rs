@@ -1,4 +1,5 @@
-//! Tests of read-modify-writes (RMWs): forwarding, locking, reading and compare-and-set.
+//! Tests of read-modify-writes (RMWs): how they are forwarded to the primary, and how the primary locks the
+//! key, reads it and commits the new row by compare-and-set (CAS).
 
 use super::{Harness, PEER_REQUEST_ID, QUORUM, timeout, unavailable, value};
 use crate::level::QuorumMode;
@@ -43,7 +44,7 @@ fn a_row_is_stored_locally_once_another_replica_has_accepted_it() {
 }
 
 #[test]
-fn a_cas_that_conflicts_everywhere_is_retried_after_a_quorum_read() {
+fn a_cas_that_all_other_replicas_reject_is_retried_after_a_quorum_read() {
     let mut harness = Harness::new();
     let (theirs, tag) = (value(5, b"theirs"), harness.rmw(&APPEND, LEVELS));
     harness.serve(2, &theirs);
@@ -75,7 +76,7 @@ fn a_cas_that_a_disconnected_replica_may_have_accepted_ends_in_a_timeout() {
 }
 
 #[test]
-fn an_rmw_without_effect_reads_at_its_level_and_writes_nothing() {
+fn an_rmw_that_changes_nothing_reads_at_its_consistency_level_and_writes_no_row() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(1, b"theirs"));
     let tag = harness.rmw(&SET_NX, LEVELS);
@@ -87,12 +88,13 @@ fn an_rmw_without_effect_reads_at_its_level_and_writes_nothing() {
 }
 
 #[test]
-fn an_rmw_writes_a_newer_version_than_it_read_even_if_the_read_version_is_in_the_future() {
+fn an_rmw_writes_a_version_newer_than_the_stored_one_even_if_that_one_is_in_the_future() {
     let mut harness = Harness::new();
     let future = value((super::WALL_CLOCK.0 + 3_600_000) << 16, b"future");
     harness.shell.record = Some(future.clone());
     harness.rmw(&APPEND, LEVELS);
-    // This node's clock is behind the stored version, so the key is read first.
+    // This node's clock is behind the stored version, so this node reads the key from a quorum before it
+    // writes.
     let peer = harness.shell.sent[0].to.0;
     harness.serve(peer, &future);
     harness.serve(peer, &future);
@@ -171,7 +173,7 @@ fn a_large_string_is_loaded_only_to_repair_a_replica_that_lacks_it() {
 }
 
 #[test]
-fn a_lock_granted_after_the_timeout_is_released() {
+fn a_lock_that_is_granted_to_an_rmw_after_it_has_timed_out_is_released() {
     let mut harness = Harness::new();
     let first = harness.rmw(&SET_NX, LEVELS);
     harness.now.mono.0 += 1_000;
@@ -216,7 +218,7 @@ fn an_rmw_runs_on_the_first_live_replica_and_its_reply_is_relayed() {
 }
 
 #[test]
-fn an_increment_goes_to_the_next_replica_only_if_it_was_never_sent() {
+fn an_increment_goes_to_the_next_replica_only_if_it_could_not_be_sent_to_the_primary() {
     let mut harness = Harness::with_nodes(3, |replicas| replicas[0] == NodeId(2) && replicas[1] == NodeId(3));
     harness.shell.full_queues.insert(NodeId(2));
     let tag = harness.rmw(&Rmw::Add { delta: 1 }, LEVELS);

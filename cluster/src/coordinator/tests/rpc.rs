@@ -1,5 +1,6 @@
-//! Tests of RPCs: requests whose payload is opaque to the coordinator, and is handled by the I/O shell of the
-//! receiving node. Pub/sub uses them, so they are sent as `Message::PubSub`.
+//! Tests of RPCs: requests that the coordinator sends to other nodes without interpreting their payload. The
+//! I/O shell of the receiving node handles the payload. The message that carries an RPC is called
+//! `Message::PubSub`, because pub/sub is built on RPCs.
 
 use super::{Harness, Tag};
 use crate::message::{Message, Reason};

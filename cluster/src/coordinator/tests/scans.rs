@@ -14,7 +14,7 @@ fn key(name: &str, digest: u64) -> LiveKey {
     LiveKey { name: name.as_bytes().to_vec(), digest, expiry: None, kind: None }
 }
 
-/// A page of these keys, in ring order.
+/// A page that holds `keys`, sorted by ring position. `next` is the cursor at which the scan continues.
 fn page(keys: &[LiveKey], next: Option<u64>) -> KeysPage {
     let mut keys = keys.to_vec();
     keys.sort_by_key(prefix);
@@ -69,7 +69,7 @@ fn keys_on_which_replicas_disagree_are_reported_as_unresolved() {
 }
 
 #[test]
-fn a_page_ends_where_the_shortest_reply_ends() {
+fn a_merged_page_ends_where_the_shortest_page_of_any_replica_ends() {
     let mut harness = Harness::new();
     let tag = start_scan(&mut harness, 1, QUORUM);
     let all = page(&[key("a", 1), key("b", 1), key("c", 1)], None);
@@ -81,7 +81,7 @@ fn a_page_ends_where_the_shortest_reply_ends() {
 }
 
 #[test]
-fn a_replica_that_fails_or_does_not_advance_the_cursor_is_replaced() {
+fn a_scan_asks_another_replica_if_one_fails_or_does_not_advance_the_cursor() {
     let mut harness = Harness::new();
     let tag = start_scan(&mut harness, 10, ONE);
     deliver_local_page(&mut harness, Some(page(&[], Some(0))));
@@ -101,7 +101,7 @@ fn a_truncated_page_is_returned_with_its_cursor_even_if_it_is_empty() {
 }
 
 #[test]
-fn a_scan_requests_every_range_from_its_replicas() {
+fn a_scan_requests_consecutive_ranges_of_the_ring_without_gaps() {
     let mut harness = Harness::with_nodes(6, |_| true);
     let tag = start_scan(&mut harness, 1_000, ONE);
     let (mut covered, mut pages) = (0, 0);
@@ -139,7 +139,8 @@ fn every_page_has_its_own_deadline() {
     let mut harness = Harness::with_nodes(6, |_| true);
     let tag = start_scan(&mut harness, 10, ONE);
     harness.advance_ms(9_000);
-    // Serve the local ranges, up to the first range that this node does not replicate.
+    // Let the local store answer each range of the ring, until the scan reaches a range for which this node
+    // is not a replica.
     while !harness.shell.scans.is_empty() {
         deliver_local_page(&mut harness, Some(KeysPage::default()));
     }
@@ -201,7 +202,7 @@ fn a_flush_ends_only_after_the_coordinator_has_stored_the_flush_version() {
 }
 
 #[test]
-fn a_flush_without_enough_members_sends_nothing() {
+fn a_flush_sends_nothing_if_too_few_members_are_alive() {
     let mut harness = Harness::with_nodes(5, |_| true);
     harness.disconnect(2);
     harness.disconnect(3);
@@ -225,8 +226,9 @@ fn an_unresponsive_member_does_not_block_a_flush() {
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
 }
 
-/// Only three of five nodes report their clocks. The other two may form the quorum of a write whose version
-/// is later than all three clocks, and the flush would not delete that write.
+/// Only three of five nodes report their clocks. The other two may have formed the quorum of an earlier write
+/// whose version is later than all three reported clocks. A flush version derived from those clocks would not
+/// delete that write.
 #[test]
 fn a_flush_that_cannot_read_enough_clocks_deletes_nothing() {
     let mut harness = Harness::with_nodes(5, |_| true);
@@ -240,7 +242,7 @@ fn a_flush_that_cannot_read_enough_clocks_deletes_nothing() {
 }
 
 #[test]
-fn a_flush_fails_only_when_too_many_members_die() {
+fn a_flush_fails_only_when_too_many_members_have_disconnected() {
     let mut harness = Harness::new();
     let tag = flush(&mut harness);
     harness.disconnect(2);

@@ -1,5 +1,5 @@
-//! Tests of how a node serves the requests that it receives as a replica from the coordinators on other
-//! nodes.
+//! Tests of how a node, in its role as a replica, serves the requests that coordinators on other nodes send
+//! to it.
 
 use super::{Harness, LINK, WALL_CLOCK, value};
 use crate::coordinator::scan::PREFIX_END;
@@ -94,7 +94,7 @@ fn a_flush_stores_its_version_and_advances_the_clock() {
 }
 
 #[test]
-fn a_clock_read_returns_the_clock() {
+fn a_clock_request_is_answered_with_the_current_hlc_timestamp() {
     let mut harness = Harness::new();
     let clock = harness.clock.stamp(WALL_CLOCK);
     receive(&mut harness, Message::ClockRead { request: REQUEST });
@@ -127,7 +127,7 @@ fn replies_to_unknown_requests_are_ignored() {
     assert!(harness.responses().is_empty() && harness.shell.finished.is_empty());
 }
 
-/// Node 2 sends this node a compare-and-set (CAS) for a row that node 2 has computed from `record`.
+/// Lets node 2 send this node a compare-and-set (CAS) for a row that node 2 has computed from `record`.
 fn receive_cas(harness: &mut Harness, record: &Record, mode: CasMode) {
     let name = harness.key.clone();
     let row = Row { key: KeyRef::new(0, name.as_bytes()), ..row(WALL_CLOCK.0 << 16) };
@@ -182,7 +182,7 @@ fn a_replica_accepts_a_cas_only_if_its_record_has_the_expected_digest() {
 }
 
 #[test]
-fn a_prepared_row_is_stored_only_when_it_is_committed() {
+fn the_row_of_a_two_phase_cas_is_stored_only_after_the_decision_to_commit() {
     for is_commit in [true, false] {
         let mut harness = Harness::new();
         receive_cas(&mut harness, &Record::ABSENT, CasMode::Prepare);
@@ -219,12 +219,14 @@ fn competing_primaries_do_not_deadlock() {
         harness.forward_from(2, Rmw::Add { delta: 1 }, (Consistency::Quorum, Consistency::Quorum));
         receive_cas(&mut harness, &Record::ABSENT, CasMode::Store);
         let conflicts = harness.responses().iter().filter(|response| **response == CONFLICT).count();
-        assert_eq!(conflicts, 1 - waiting, "the CAS waits only if node 2 precedes this node as a replica");
+        assert_eq!(conflicts, 1 - waiting, "the CAS waits only if node 2 is first in the preference list");
     }
 }
 
+/// A primary repeats a CAS with `CasMode::Resolve` if the outcome of the first attempt is unknown. An
+/// ordinary CAS would be rejected in this situation, as `competing_primaries_do_not_deadlock` shows.
 #[test]
-fn a_cas_proposed_again_after_an_unknown_outcome_waits_even_for_a_lock_holder_of_higher_priority() {
+fn a_repeated_cas_waits_for_the_lock_even_if_the_holder_has_a_higher_priority() {
     let mut harness = Harness::with_nodes(3, |replicas| replicas[0] == NodeId(1) && replicas[2] == NodeId(3));
     harness.forward_from(2, Rmw::Add { delta: 1 }, (Consistency::Quorum, Consistency::Quorum));
     receive_cas(&mut harness, &Record::ABSENT, CasMode::Resolve);

@@ -11,7 +11,7 @@ use crate::rmw::{Rmw, RmwError, RmwReply, SIBLINGS_WARN_THRESHOLD, SiblingAlert}
 use gyre_storage::siblings::{Dot, Sibling, SiblingSet};
 use gyre_storage::{Body, Cell, KeyRef, Record, Row, ValueView, Version};
 
-/// The actor as which the node under test writes its sibling cells.
+/// The actor ID of the node under test, which identifies the sibling cell that this node writes.
 const ACTOR: u64 = 11;
 
 fn put(harness: &mut Harness, context: &CausalContext, value: &[u8]) -> Tag {
@@ -20,8 +20,8 @@ fn put(harness: &mut Harness, context: &CausalContext, value: &[u8]) -> Tag {
     harness.rmw(&Rmw::SetSibling { context: &bytes, value, expiry: None }, (QUORUM, QUORUM))
 }
 
-/// Writes a sibling with an empty causal context while all replicas hold the same record, and lets all of
-/// them acknowledge the write.
+/// Writes a sibling with an empty causal context while all replicas hold the same record, and lets all
+/// replicas acknowledge the write.
 fn put_everywhere(harness: &mut Harness) -> Tag {
     let tag = put(harness, &empty_context(), b"value");
     let stored = harness.shell.record.clone().unwrap();
@@ -85,7 +85,7 @@ fn a_write_merges_the_siblings_of_the_replicas_and_waits_for_the_local_commit() 
 }
 
 #[test]
-fn consecutive_writes_build_on_the_cell_of_this_node() {
+fn consecutive_writes_with_an_empty_context_each_add_a_sibling() {
     let mut harness = Harness::new();
     for count in 1..=5 {
         let tag = put_everywhere(&mut harness);
@@ -95,10 +95,11 @@ fn consecutive_writes_build_on_the_cell_of_this_node() {
 }
 
 #[test]
-fn a_fallback_builds_on_its_own_cell_even_if_other_nodes_serve_its_read() {
+fn a_fallback_keeps_the_siblings_that_it_wrote_earlier_even_if_the_replicas_lack_them() {
     let mut harness = Harness::with_nodes(6, |replicas| !replicas.contains(&super::NodeId(1)));
-    // A peer believes that all replicas are down, and forwards to this node. This node considers the replicas
-    // alive and reads from them, but they lack the sibling cell that this node has written earlier.
+    // A peer believes that all replicas are down, and forwards a `VC.SET` to this node. This node considers
+    // the replicas alive and reads from them, but they lack the sibling cell that this node has written
+    // earlier.
     let own = siblings(ACTOR, 7, Version::ZERO, b"before");
     harness.shell.record = Some(own);
     let mut bytes = Vec::new();

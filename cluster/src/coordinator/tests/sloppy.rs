@@ -1,5 +1,5 @@
-//! Sloppy quorums and hinted handoff: which fallback replaces a replica that is down, and which node stores
-//! the hint.
+//! Tests of sloppy quorums and hinted handoff: which fallback replaces a replica that is down, and which node
+//! stores the hint. The *target* of a hint is the replica that has missed the write.
 
 use gyre_storage::{Body, Cell, ElementId, ElementKind, Hlc, KeyRef, Patch, Record, Row, Version};
 
@@ -13,8 +13,8 @@ use crate::node::NodeId;
 use crate::outcome::Outcome;
 use crate::rmw::{Rmw, RmwReply};
 
-/// Returns a harness with six nodes, in which node 1 is the key's first replica. Also returns the replicas
-/// followed by the fallbacks, in ring order.
+/// Returns a harness with six nodes, in which node 1 is the key's first replica. Also returns all nodes in
+/// ring order: first the key's three replicas, and then its three possible fallbacks.
 fn harness() -> (Harness, Vec<NodeId>) {
     harness_with(|replicas| replicas[0] == NodeId(1))
 }
@@ -27,8 +27,7 @@ fn harness_with(is_suitable: impl Fn(&[NodeId]) -> bool) -> (Harness, Vec<NodeId
 }
 
 impl Harness {
-    /// The replicas for which `node` is asked to store hints, in the oldest unanswered `Apply` message to
-    /// `node`.
+    /// The targets of the hints in the oldest unanswered request to `node`, which must be an `Apply` message.
     fn hints_sent(&self, node: NodeId) -> Vec<NodeId> {
         let requests = self.requests(node.0);
         let Some((_, Message::Apply { hints, .. })) = requests.first() else { panic!("no row to {node:?}") };
@@ -40,7 +39,8 @@ impl Harness {
         self.requests(node.0).is_empty()
     }
 
-    /// The recipient and the target of each `StoreHint` message sent.
+    /// For each `StoreHint` message that this node has sent: the node that is asked to store the hint, and
+    /// the hint's target.
     fn hints_requested(&self) -> Vec<(NodeId, NodeId)> {
         let sent = self.shell.sent.iter();
         sent.filter_map(|sent| match Message::decode(&sent.bytes).unwrap() {
@@ -99,6 +99,7 @@ fn fallbacks_are_distinct_alive_and_in_ring_order() {
     assert_eq!(harness.hints_sent(ring_order[5]), [ring_order[2]]);
 }
 
+/// A peer is *suspected* if the failure detector considers it down, even though its link may still be open.
 #[test]
 fn a_suspected_peer_is_treated_as_down_but_its_reply_to_an_earlier_request_still_counts() {
     let (mut harness, ring_order) = harness();
@@ -118,7 +119,7 @@ fn a_suspected_peer_is_treated_as_down_but_its_reply_to_an_earlier_request_still
 }
 
 #[test]
-fn a_peer_is_alive_only_if_it_is_linked_and_not_suspected() {
+fn a_peer_counts_as_alive_only_if_it_is_connected_and_not_suspected() {
     let (mut harness, ring_order) = harness();
     harness.core.suspect(ring_order[1]);
     harness.disconnect(ring_order[1].0);
@@ -203,7 +204,7 @@ fn a_hint_is_stored_at_the_deadline_for_a_replica_that_does_not_reply() {
 }
 
 #[test]
-fn a_hint_is_stored_immediately_for_a_replica_that_rejects_or_disconnects() {
+fn a_hint_is_stored_immediately_for_a_replica_that_rejects_the_row_or_disconnects() {
     let mut harness = Harness::new();
     harness.set(b"v", QUORUM);
     harness.commit_batch(true);
@@ -252,8 +253,10 @@ fn a_write_that_no_node_acknowledged_leaves_no_hint() {
     assert!(harness.shell.hints.is_empty() && harness.hints_requested().is_empty());
 }
 
+/// After its reply to the client, a write normally continues in the background and waits for the remaining
+/// acknowledgments. `background_writes_max` limits the number of such writes.
 #[test]
-fn above_the_limit_of_background_writes_hints_are_stored_immediately() {
+fn hints_are_stored_immediately_if_too_many_writes_are_waiting_for_acks_in_the_background() {
     let mut harness = Harness::new();
     harness.core.env.config.background_writes_max = 1;
     for expected_hints in [0, 2] {
@@ -333,7 +336,7 @@ fn a_fallback_is_the_primary_only_when_no_replica_is_alive() {
 }
 
 #[test]
-fn a_node_that_has_just_started_or_resumed_does_not_replace_a_majority_with_fallbacks() {
+fn just_after_a_start_or_a_long_pause_an_rmw_does_not_use_fallbacks_for_a_majority_of_replicas() {
     for has_resumed in [false, true] {
         let (mut harness, ring_order) = harness_with(|replicas| replicas[0] == NodeId(1));
         if has_resumed {
@@ -478,7 +481,7 @@ fn a_handoff_ends_when_the_target_has_the_record() {
 }
 
 #[test]
-fn a_handoff_waits_for_the_disk_and_ends_immediately_for_an_absent_key() {
+fn a_handoff_waits_for_a_disk_read_and_ends_immediately_if_the_key_does_not_exist() {
     let mut harness = Harness::new();
     harness.shell.record = None;
     let tag = start_handoff(&mut harness, 2);
@@ -492,7 +495,7 @@ fn a_handoff_waits_for_the_disk_and_ends_immediately_for_an_absent_key() {
 }
 
 #[test]
-fn a_handoff_fails_when_the_target_is_down_rejects_it_or_does_not_reply() {
+fn a_handoff_fails_if_the_target_rejects_the_record_or_does_not_reply_or_is_down() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(5, b"v"));
     let failed = timeout(1, 0);
@@ -511,9 +514,10 @@ fn a_handoff_fails_when_the_target_is_down_rejects_it_or_does_not_reply() {
 
 /// A node labels the list elements and increments that it writes with a *writer ID*, and assumes that it can
 /// read everything that it has written under that ID. Fallbacks delete their rows after hinted handoff, so
-/// reads during a second outage miss what was written during the first. Each outage therefore needs a new ID.
+/// reads during a second outage miss what was written during the first. The node therefore needs a new writer
+/// ID for each outage of a majority of the key's replicas.
 #[test]
-fn each_outage_of_a_majority_of_replicas_gets_a_new_writer_id() {
+fn a_node_uses_a_new_writer_id_each_time_a_majority_of_the_replicas_goes_down() {
     let mut harness = Harness::with_nodes(6, |replicas| !replicas.contains(&NodeId(1)));
     let writer_id = |harness: &Harness| harness.core.writer_id(KeyRef::new(0, harness.key.as_bytes()));
     let (healthy, replicas) = (writer_id(&harness), harness.replicas.clone());

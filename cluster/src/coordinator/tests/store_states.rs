@@ -1,5 +1,5 @@
-//! Nodes whose stores accept no writes. A node with a full disk still serves reads; a node with a failed
-//! store does not.
+//! Tests of nodes whose stores cannot accept new values. A node with a full disk still serves reads; a node
+//! with a failed store does not.
 
 use gyre_storage::{KeyRef, Record, SlotSet};
 
@@ -17,7 +17,7 @@ fn disk_full(needed: usize, with_space: usize) -> Outcome {
 }
 
 #[test]
-fn a_node_with_a_full_disk_receives_no_values_and_a_fallback_stores_its_hint() {
+fn a_replica_with_a_full_disk_receives_no_values_and_a_fallback_stores_a_hint_for_it() {
     let mut harness = Harness::with_nodes(4, |replicas| replicas[0] == NodeId(1));
     let (full_replica, other) = (harness.replicas[1], harness.replicas[2]);
     let fallback = (2..=4).map(NodeId).find(|node| !harness.replicas.contains(node)).unwrap();
@@ -30,8 +30,8 @@ fn a_node_with_a_full_disk_receives_no_values_and_a_fallback_stores_its_hint() {
     harness.commit_batch(true);
     harness.serve(other.0, &Record::ABSENT);
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
-    // The node with the full disk has missed that write, so reads use other replicas. That node still
-    // receives deletions, which free space.
+    // The node with the full disk has missed that write, so reads use other replicas. The node still receives
+    // deletions, because they free space.
     harness.read(QUORUM);
     assert!(harness.requests(full_replica.0).is_empty() && harness.requests(other.0).len() == 1);
     let (tag, name) = (harness.tag(), harness.key.clone());

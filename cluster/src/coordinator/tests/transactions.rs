@@ -33,7 +33,7 @@ pub(super) fn id(started_at: u64) -> TransactionId {
     TransactionId(Version { hlc: Hlc(started_at), node: 2 })
 }
 
-/// The nodes of a transaction in which nodes 1 to 3 all take part and vote on the outcome.
+/// Describes a transaction in which nodes 1, 2 and 3 all take part and vote on the outcome.
 pub(super) fn members() -> TransactionMembers {
     let nodes: Vec<NodeId> = (1..=3).map(NodeId).collect();
     TransactionMembers { acceptors: nodes.clone(), nodes, slot: 0, epoch: 0 }
@@ -75,8 +75,8 @@ impl Harness {
         self.core.receive(&mut self.shell, self.now, NodeId(node), LINK, message);
     }
 
-    /// Node 2 asks this node to prepare `parts` of transaction [`id`]`(started_at)`, with `started_at` as the
-    /// request ID.
+    /// Lets node 2 ask this node to prepare `parts` of the transaction with the ID `id(started_at)`.
+    /// `started_at` also serves as the request ID.
     pub(super) fn receive_prepare(&mut self, started_at: u64, parts: Vec<Part>) {
         let (id, quorum_mode, members) = (id(started_at), QuorumMode::Strict, Some(members()));
         let bytes =
@@ -84,13 +84,14 @@ impl Harness {
         self.receive_from(2, Message::Prepare { request: RequestId(started_at), bytes: &bytes });
     }
 
-    /// Like `receive_prepare`, for writes of `keys`. Also commits the batch.
+    /// Like `receive_prepare`, for a transaction that writes `keys`. Also commits this node's batch, so that
+    /// the intent is on disk.
     pub(super) fn prepare_keys(&mut self, started_at: u64, keys: &[&str]) {
         self.receive_prepare(started_at, keys.iter().map(|key| part(key, &Record::ABSENT, true)).collect());
         self.commit_batch(true);
     }
 
-    /// `node` sends this node the Paxos request `step` for transaction [`id`]`(started_at)`.
+    /// Lets `node` send this node the Paxos request `step` for the transaction with the ID `id(started_at)`.
     pub(super) fn receive_paxos(&mut self, node: u64, started_at: u64, step: PaxosRequest) {
         let members = step.creates_record().then(members);
         self.receive_from(
@@ -114,7 +115,8 @@ impl Harness {
         }
     }
 
-    /// Asserts that the transaction `tag` has been told to run again, and returns the ID for that retry.
+    /// Asserts that the commit `tag` has ended with `Outcome::Stale`, which means that the transaction must
+    /// run again. Returns the ID to pass to that retry.
     #[track_caller]
     pub(super) fn expect_stale(&self, tag: Tag) -> RequestId {
         match self.outcome(tag) {
@@ -134,7 +136,7 @@ impl Harness {
 }
 
 #[test]
-fn three_replicas_commit_in_two_round_trips() {
+fn with_three_replicas_a_transaction_commits_in_two_round_trips() {
     let mut harness = Harness::new();
     let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
     harness.reply_prepared(2);
@@ -153,7 +155,7 @@ fn three_replicas_commit_in_two_round_trips() {
 }
 
 #[test]
-fn a_single_replica_commits_in_one_batch_without_a_log() {
+fn on_a_single_node_a_transaction_commits_in_one_batch_without_writing_to_the_transaction_log() {
     let mut harness = Harness::with_nodes(1, |_| true);
     let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
     assert!(harness.shell.row_batch.len() == 2 && harness.shell.log_batch.is_empty());
@@ -180,7 +182,7 @@ fn large_values_are_applied_only_after_the_intent_and_the_decision_are_on_disk()
 }
 
 #[test]
-fn a_changed_key_aborts_the_attempt_and_stays_locked_for_the_next() {
+fn if_a_key_has_changed_locally_the_attempt_is_aborted_and_its_locks_are_kept_for_the_retry() {
     let mut harness = Harness::new();
     let tag = harness.commit_transaction(harness.two_writes(&value(1, b"old")), None);
     assert!(harness.shell.sent.is_empty() && harness.shell.locks.len() == 2);
@@ -195,7 +197,7 @@ fn a_changed_key_aborts_the_attempt_and_stays_locked_for_the_next() {
 }
 
 #[test]
-fn locks_reserved_for_a_retry_are_released_if_none_follows() {
+fn locks_that_are_kept_for_a_retry_are_released_if_no_retry_follows() {
     let mut harness = Harness::new();
     harness.commit_transaction(harness.two_writes(&value(1, b"old")), None);
     harness.advance_ms(2_000);
@@ -203,7 +205,7 @@ fn locks_reserved_for_a_retry_are_released_if_none_follows() {
 }
 
 #[test]
-fn with_one_replica_down_a_rejection_ends_the_attempt_at_once() {
+fn with_one_replica_down_a_rejected_prepare_request_ends_the_attempt_immediately() {
     let mut harness = Harness::new();
     harness.disconnect(3);
     let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
@@ -228,7 +230,7 @@ fn a_transaction_that_only_reads_is_validated_by_a_majority_and_persists_nothing
 }
 
 #[test]
-fn at_level_one_the_rows_are_written_without_a_prepare() {
+fn at_level_one_the_rows_are_written_without_a_prepare_phase() {
     let mut harness = Harness::new();
     let (tag, parts) = (harness.tag(), harness.two_writes(&Record::ABSENT));
     harness.core.commit(&mut harness.shell, harness.now, tag, parts, (ONE, ONE), false, None);
@@ -273,7 +275,7 @@ fn a_replica_counts_toward_the_write_level_only_after_it_has_acknowledged_every_
 }
 
 #[test]
-fn replicas_that_reject_the_prepare_or_are_slow_receive_the_rows() {
+fn a_replica_that_rejects_the_prepare_request_or_is_slow_is_sent_the_rows_after_the_commit() {
     for is_rejecting in [true, false] {
         let mut harness = Harness::new();
         harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
@@ -324,7 +326,7 @@ fn keys_on_different_nodes_each_need_a_majority_of_their_own_replicas() {
 }
 
 #[test]
-fn a_participant_replies_only_after_persisting_and_applies_all_rows_or_none() {
+fn a_participant_replies_only_once_its_state_is_on_disk_and_applies_all_rows_or_none() {
     let mut harness = Harness::new();
     let mut parts = harness.two_writes(&Record::ABSENT);
     parts[1].read_digest += 1;
@@ -358,7 +360,7 @@ fn an_intent_that_cannot_be_persisted_is_rejected() {
 }
 
 #[test]
-fn the_older_transaction_waits_and_the_younger_is_rejected() {
+fn a_transaction_older_than_the_lock_holder_waits_and_a_younger_one_is_rejected() {
     let mut harness = Harness::new();
     harness.prepare_keys(5, &["a", "b"]);
     let (id, quorum_mode, members) =
@@ -376,7 +378,7 @@ fn the_older_transaction_waits_and_the_younger_is_rejected() {
 }
 
 #[test]
-fn a_prepare_can_be_canceled_while_it_waits_for_a_lock_or_for_the_disk() {
+fn a_prepare_request_can_be_canceled_while_it_waits_for_a_lock_or_for_the_disk() {
     let mut harness = Harness::new();
     harness.receive_prepare(5, vec![part("a", &Record::ABSENT, true)]);
     harness.receive_prepare(4, vec![part("a", &Record::ABSENT, true), part("b", &Record::ABSENT, true)]);
@@ -391,7 +393,7 @@ fn a_prepare_can_be_canceled_while_it_waits_for_a_lock_or_for_the_disk() {
 }
 
 #[test]
-fn a_transaction_that_is_granted_an_awaited_lock_has_its_deadline_extended_once() {
+fn the_deadline_of_a_transaction_is_extended_once_if_it_gets_a_lock_that_it_has_waited_for() {
     let mut harness = Harness::new();
     let timeout_ms = u64::try_from(harness.core.env.config.timeout.as_millis()).unwrap();
     let parts = harness.two_writes(&Record::ABSENT);

@@ -1,5 +1,5 @@
-//! Unresponsive peers: when they are skipped, how long operations wait for them, and what happens if this
-//! node's own process is paused.
+//! Tests of unresponsive peers: when they are skipped, how long operations wait for them, and what happens if
+//! this node's own process is paused.
 
 use std::time::Duration;
 
@@ -13,25 +13,26 @@ use crate::node::NodeId;
 use crate::outcome::Outcome;
 use crate::rmw::{Rmw, RmwReply};
 
-/// The tick interval of the harness, in milliseconds.
+/// The interval at which `Harness::run_for` calls `Coordinator::tick`, in milliseconds.
 const TICK_MS: u64 = 10;
 
 const APPEND: Rmw<'static> = Rmw::Append { value: b"!", bytes_max: 100 };
 
 impl Harness {
-    /// Stalls the links between this node and `nodes`.
+    /// Makes `nodes` unresponsive by stalling the links between them and this node.
     pub(super) fn freeze(&mut self, nodes: impl IntoIterator<Item = u64>) {
         let now = self.now.mono;
         self.shell.stalled.extend(nodes.into_iter().map(|node| (NodeId(node), now)));
     }
 
-    /// `node` becomes responsive again.
+    /// Makes `node` responsive again.
     fn thaw(&mut self, node: u64) {
         self.shell.stalled.remove(&NodeId(node));
         self.core.on_peer_activity(NodeId(node));
     }
 
-    /// Advances the time while this worker keeps ticking.
+    /// Advances the clock by `time`, and calls `Coordinator::tick` at regular intervals as a running worker
+    /// would.
     pub(super) fn run_for(&mut self, time: Duration) {
         let end = self.now.mono + time;
         while self.now.mono < end {
@@ -73,7 +74,7 @@ fn a_peer_with_a_stalled_link_is_skipped_until_it_responds() {
 }
 
 #[test]
-fn an_idle_worker_detects_an_unresponsive_peer_without_a_request() {
+fn a_worker_detects_an_unresponsive_peer_even_if_no_operation_is_in_flight() {
     let mut harness = Harness::new();
     assert_eq!(harness.core.next_deadline(), None, "there is nothing to wait for");
     harness.freeze([2]);
@@ -86,12 +87,12 @@ fn an_idle_worker_detects_an_unresponsive_peer_without_a_request() {
 }
 
 #[test]
-fn if_no_peer_responds_the_full_stall_timeout_applies() {
+fn if_all_peers_stall_they_are_skipped_only_after_the_full_stall_timeout() {
     let mut harness = Harness::new();
     harness.set(b"v", QUORUM);
     harness.freeze([2, 3]);
     harness.run_for(STALL_TIMEOUT - CHECK_DELAY_MAX);
-    assert!(harness.is_live(2) && harness.is_live(3), "a shared disk may be delaying all peers");
+    assert!(harness.is_live(2) && harness.is_live(3), "all peers may just be waiting for one slow disk");
     harness.run_for(2 * CHECK_DELAY_MAX);
     assert!(!harness.is_live(2) && !harness.is_live(3));
     let tag = harness.set(b"w", QUORUM);
@@ -143,7 +144,7 @@ fn operations_in_flight_stop_waiting_for_a_peer_after_the_stall_timeout() {
     harness.run_for(STALL_TIMEOUT + CHECK_DELAY_MAX);
     assert_eq!(harness.outcome(all), timeout(3, 2));
     assert_eq!(harness.ack_state(write), (2, true), "the count for WAIT is final");
-    assert_eq!(harness.shell.hints.len(), 2, "both rows get a hint");
+    assert_eq!(harness.shell.hints.len(), 2, "a hint for node 2 is stored for each of the two writes");
 }
 
 #[test]
@@ -152,8 +153,8 @@ fn a_worker_does_not_count_its_own_pause_as_a_stall() {
     harness.set(b"v", QUORUM);
     harness.freeze([2]);
     harness.advance_ms(10 * TICK_MS);
-    // The worker does not tick for 1.5 s, as if it were paused. The peer may have replied during that time,
-    // so the pause must not count as a stall.
+    // `tick` is not called for 1.5 s, as if the worker were paused. The peer may have replied during that
+    // time, so the pause must not count as a stall.
     harness.advance_ms(1_500);
     assert!(harness.is_live(2));
     harness.run_for(UNRESPONSIVE_AFTER - CHECK_DELAY_MAX);
@@ -179,7 +180,8 @@ fn a_primary_that_was_paused_reads_again_before_it_replies() {
     assert!(matches!(harness.requests(peer)[..], [(_, Message::Cas { .. })]));
 }
 
-/// Peer 2 forwards an increment at ONE that must start by `deadline`.
+/// Lets node 2 forward an increment at the level ONE. This node must not start the increment after
+/// `deadline`.
 fn receive_increment(harness: &mut Harness, request: u64, deadline: UnixMillis) {
     let name = harness.key.clone();
     let key = KeyRef::new(0, name.as_bytes());

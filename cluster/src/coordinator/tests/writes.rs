@@ -1,4 +1,4 @@
-//! Writes: success, rejection and timeout at each consistency level.
+//! Tests of blind writes: when they succeed, are rejected or time out at each consistency level.
 
 use super::{ALL, Harness, LINK, ONE, QUORUM, timeout, unavailable};
 use crate::coordinator::OperationClass;
@@ -40,7 +40,7 @@ fn every_replica_gets_the_same_row() {
 }
 
 #[test]
-fn level_one_needs_the_first_ack_and_level_all_needs_the_last() {
+fn a_write_at_level_one_needs_one_ack_and_a_write_at_level_all_needs_every_ack() {
     let mut harness = Harness::new();
     let (one, all) = (harness.set(b"v", ONE), harness.set(b"v", ALL));
     harness.commit_batch(true);
@@ -82,7 +82,7 @@ fn a_timeout_reports_the_ack_count_and_late_replies_are_ignored() {
 }
 
 #[test]
-fn an_in_progress_message_restarts_the_timeout_of_a_write() {
+fn the_timeout_of_a_write_restarts_when_a_replica_reports_that_it_is_still_processing_the_row() {
     let mut harness = Harness::new();
     let tag = harness.set(b"v", QUORUM);
     harness.commit_batch(true);
@@ -107,7 +107,7 @@ fn a_write_ends_early_when_its_level_cannot_be_met_any_more() {
 }
 
 #[test]
-fn a_full_queue_and_a_failed_store_count_as_failed_replicas() {
+fn a_replica_counts_as_failed_if_the_send_queue_to_it_is_full_or_its_store_fails() {
     let mut harness = Harness::new();
     harness.shell.full_queues.insert(NodeId(2));
     let tag = harness.set(b"v", QUORUM);
@@ -128,7 +128,7 @@ fn a_coordinator_that_is_not_a_replica_stores_nothing() {
 }
 
 #[test]
-fn operations_over_the_limit_are_rejected() {
+fn new_operations_are_rejected_while_too_many_are_in_flight() {
     let mut harness = Harness::new();
     for _ in 0..8 {
         harness.set(b"v", QUORUM);
@@ -155,6 +155,7 @@ fn a_tombstone_has_no_expiry() {
     assert_eq!((register.value, register.expiry), (None, None));
 }
 
+/// A replica reports a row as *superseded* if it may already hold a row of the key with a greater version.
 #[test]
 fn a_superseded_write_is_resent_once_with_a_new_version() {
     let mut harness = Harness::new();
@@ -181,7 +182,7 @@ fn a_superseded_write_is_resent_once_with_a_new_version() {
 }
 
 #[test]
-fn a_replica_reports_that_it_may_have_a_newer_string() {
+fn a_replica_reports_a_row_as_superseded_if_it_may_hold_a_newer_value() {
     for (newest, is_superseded) in [(9, false), (10, true), (11, true)] {
         let mut harness = Harness::new();
         harness.shell.newest_value = Hlc(newest);

@@ -1,5 +1,5 @@
-//! The coordinator's side of Paxos Commit (Gray and Lamport, 2006), for a transaction that has run
-//! optimistically.
+//! The coordinator's side of Paxos Commit (Gray and Lamport, 2006), for a transaction whose commands have
+//! already run optimistically, that is, without locks and with their writes buffered.
 //!
 //! A transaction consists of one [`Part`] per key, which holds the digest of the record that the transaction
 //! read and the rows that it writes. The *participants* are the nodes that are asked to prepare the
@@ -7,27 +7,28 @@
 //! level* and the *write level* are the consistency levels that the client has chosen for reads and for
 //! writes.
 //!
-//! 1. **Validate.** The coordinator locks all keys locally, and checks that the keys of which it is a replica
-//!    have not changed since the transaction read them.
+//! 1. **Validate.** The coordinator locks all keys on its own node. If it is a replica of a key, it also
+//!    checks that the key has not changed since the transaction read it.
 //! 2. **Prepare.** The other replicas [lock and validate](super::prepare) the keys, and persist the rows as
 //!    an intent.
 //! 3. **Propose.** Once a majority of each key's replicas has prepared, the coordinator persists its own
 //!    intent and vote, and asks the other acceptors to vote for *commit*. With three replicas, one more vote
-//!    completes the majority, so each of these acceptors applies the rows in the same batch in which it
-//!    persists its vote.
+//!    completes the majority. An acceptor that votes then already knows that the transaction has committed,
+//!    so it persists its vote and applies the rows in a single batch.
 //! 4. **[Apply](apply).** The coordinator sends the decision to the remaining participants, and the rows to
 //!    replicas that did not prepare.
 //!
-//! Until step 3 the coordinator may cancel the transaction. From then on only Paxos decides: if the proposal
-//! does not get a majority, this node [recovers](super::recovery) the transaction like any other unfinished
-//! transaction, and the commit operation waits for the result of that recovery.
+//! Before step 3, the coordinator may cancel the transaction. From step 3 on, only Paxos decides the outcome.
+//! If the proposal does not get a majority, this node [recovers](super::recovery) the transaction as it would
+//! any other unfinished transaction, and the commit operation waits for the result of that recovery.
 //!
 //! If a key has changed, the attempt has no effect and the caller must run the transaction again
 //! ([`Outcome::Stale`]).
 //!
-//! A key whose quorum needs fallbacks is prepared without validation. The transaction is then still atomic,
-//! but it is not isolated from concurrent writes of that key. At the write level ONE, steps 2 and 3 are
-//! skipped. A read-only transaction ends after step 2, and persists nothing.
+//! If so many of a key's replicas are down that a quorum needs fallbacks, that key is prepared without
+//! validation. The transaction is then still atomic, but it is not isolated from concurrent writes of that
+//! key. At the write level ONE, steps 2 and 3 are skipped. A read-only transaction ends after step 2, and
+//! persists nothing.
 
 mod apply;
 mod decide;
@@ -57,27 +58,28 @@ use crate::time::{MonoMicros, Now};
 use crate::transaction::paxos::{Decision, Proposer};
 use crate::transaction::{Part, TransactionId, TransactionMembers};
 
-/// The *round* of the prepare requests. A round is a number that is embedded in a request ID, so that a reply
-/// can be matched to the step that sent the request. Round 1 is [`VALIDATING`].
+/// The tag of the prepare requests. A tag, called `round` in the code, is a number that is embedded in a
+/// request ID, so that a reply can be matched to the step that sent the request. (It is unrelated to the type
+/// [`Tag`], which identifies a whole operation.) The tag 1 is taken by [`VALIDATING`].
 const PREPARING: u8 = 2;
-/// The round of the requests to vote for *commit*.
+/// The tag of the requests to vote for *commit*.
 const VOTING: u8 = 3;
-/// The round of the requests that announce the decision.
+/// The tag of the requests that announce the decision.
 const DECIDING: u8 = 4;
-/// The first round of the requests that send rows to a node without an intent. Each further request to that
-/// node uses the next number, so that a duplicate reply is not mistaken for the reply to another request.
+/// The tag of the first request that sends rows to a node that holds no intent. Each further request to that
+/// node uses the next higher tag, so that a duplicate reply is not mistaken for the reply to another request.
 const SENDING_ROWS: u8 = 5;
 
 impl Coordinator {
     /// Commits the `parts` of a transaction atomically, if no key has changed since the transaction read it.
     ///
     /// The outcome is [`Outcome::Committed`] or, if a key has changed, [`Outcome::Stale`], in which case
-    /// nothing was written. `has_fresh_reads` states that all keys were read at the read level, rather than
-    /// from a single replica. If this is a retry, `retry_id` is the ID from the [`Outcome::Stale`] of the
-    /// previous attempt.
+    /// nothing was written. The caller sets `has_fresh_reads` if the transaction has read all keys at the
+    /// client's read level, rather than from a single replica. If this is a retry, `retry_id` is the ID from
+    /// the [`Outcome::Stale`] of the previous attempt.
     #[expect(
         clippy::too_many_arguments,
-        reason = "the shell, time and tag precede the transaction's arguments"
+        reason = "every operation takes `shell`, `now` and `tag` in addition to its own arguments"
     )]
     pub fn commit(
         &mut self,
@@ -100,7 +102,8 @@ impl Coordinator {
         self.begin(shell, now, origin, NO_KEY, AnyOperation::Commit(Box::new(commit)));
     }
 
-    /// Takes over the locks and the priority of the previous attempt `retry_id`.
+    /// Takes over the locks and the lock priority (`CommitOp::rank`) of the previous attempt, which
+    /// `retry_id` identifies.
     fn take_locks(&mut self, retry_id: RequestId) -> (KeyLocks, Version) {
         let retry_id = OpId::of_request(retry_id).0;
         match self.operations.operation(retry_id) {
@@ -118,7 +121,7 @@ impl Coordinator {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Locking,
-    /// Reading the local record of the part at this index.
+    /// The local record of a key is being read for validation. The value is the key's index in `parts`.
     Validating(usize),
     Preparing,
     /// This node's intent and vote are being persisted.
@@ -126,8 +129,8 @@ enum Phase {
     Proposing(Proposer),
     /// The transaction has committed, and its rows are being applied. The value is the time of the decision.
     Applying(MonoMicros),
-    /// The attempt had no effect. The operation remains only so that the next attempt can take over its
-    /// priority and any locks that it still holds.
+    /// The attempt had no effect, and the transaction must run again. This operation is kept only so that the
+    /// next attempt can take over the transaction's lock priority and any locks that are still held.
     Stale,
 }
 
@@ -138,23 +141,27 @@ struct KeyProgress {
     replicas: Replicas,
     /// The replicas that are asked to prepare.
     participants: u8,
+    /// Counts the replicas that have prepared the transaction.
     prepared: Quorum,
     /// The replicas that have refused to prepare, because they hold the intent of an earlier transaction that
     /// is in doubt.
     in_doubt: u8,
+    /// Counts the replicas that have stored the key's rows.
     written: Quorum,
 }
 
-/// The coordinator's view of a participant, which may be the coordinator's own node.
+/// The state of a participant, as far as the coordinator knows it. The coordinator's own node may be one of
+/// the participants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Participant {
     Preparing,
-    /// The participant holds the intent and has no outstanding request.
+    /// The participant holds the intent, and has answered all requests so far.
     Prepared,
     Voting,
     Applying,
     Applied,
-    /// The participant holds no intent, and receives the rows if the transaction commits.
+    /// The participant holds no intent, for example because it has rejected the prepare request. It is sent
+    /// the rows if the transaction commits.
     Rejected,
     /// The participant has stopped replying, and may hold the intent.
     Lost,
@@ -170,10 +177,10 @@ pub(crate) struct CommitOp {
     levels: Levels,
     has_fresh_reads: bool,
     /// The priority of the transaction in lock conflicts (wait-die): the time and node of its first commit
-    /// attempt. An older transaction has a lower rank, which means a higher priority.
+    /// attempt. An older transaction has a lower rank, and a lower rank means a higher priority.
     rank: Version,
-    /// The locks of the keys. When the transaction is added to this node's transaction table, they move into
-    /// its table entry.
+    /// The locks of the keys. When the transaction is added to this node's transaction table, the locks move
+    /// into the transaction's entry in that table.
     locks: KeyLocks,
     phase: Phase,
     /// Whether this node could not read its store to validate a key, and therefore does not prepare the
@@ -183,21 +190,22 @@ pub(crate) struct CommitOp {
     /// because the transaction only reads or its write level is ONE.
     members: Option<TransactionMembers>,
     participants: BTreeMap<NodeId, Participant>,
-    /// The participants that had prepared when *commit* was proposed, including any that had stopped replying
-    /// since they prepared. The Paxos record of the decision is kept until all of these participants have
-    /// applied the rows.
+    /// The participants that had prepared when *commit* was proposed, including those that stopped replying
+    /// after they had prepared. The nodes keep their Paxos records, which hold the decision, until all of
+    /// these participants have applied the rows.
     prepared_at_proposal: Vec<NodeId>,
-    /// The decision, which is set as soon as this node has stored it. It may have been reached by a recovery
-    /// that runs on another node.
+    /// The decision to commit or abort, set as soon as this node has stored it. The decision may come from
+    /// another node that has recovered the transaction.
     learned_decision: Arc<OnceLock<Decision>>,
-    /// The outstanding requests to store rows, for each node that did not prepare them.
+    /// The outstanding requests to store rows, for each node that did not receive those rows in an intent.
     row_requests: BTreeMap<NodeId, RowRequests>,
-    /// The transaction does not time out before this time, even if the request timeout has passed. The more
-    /// bytes it writes, the later this time is.
+    /// The transaction does not time out before this time, even if the request timeout has passed. This gives
+    /// a large transaction extra time, in proportion to the number of bytes that it writes.
     allowed_until: MonoMicros,
-    /// Whether the deadline is extended once when it is reached. This becomes `Some(true)` if the transaction
-    /// is granted a lock that it has waited for, which shows that it is making progress. It becomes
-    /// `Some(false)` for good when the first deadline is reached, and is `None` before either event.
+    /// Whether the transaction gets more time when it reaches its deadline. The value starts as `None`. It
+    /// becomes `Some(true)` if the transaction is granted a lock that it has waited for, because that is a
+    /// sign of progress. When the first deadline is reached, the value becomes `Some(false)` and no longer
+    /// changes, so the deadline is extended at most once.
     may_extend_deadline: Option<bool>,
     has_reported_outcome: bool,
 }
@@ -266,9 +274,9 @@ impl CommitOp {
         Ok(())
     }
 
-    /// Acquires the locks that the transaction does not hold yet, and prevents deadlock by wait-die. While it
-    /// holds locks, the transaction waits only for younger transactions. Before it waits for an older one, it
-    /// releases all of its locks.
+    /// Acquires the locks that the transaction does not hold yet, following the wait-die rule to prevent
+    /// deadlock. While the transaction holds locks, it waits only for younger transactions. Before it waits
+    /// for an older one, it releases all of its locks.
     fn lock(&mut self, cx: &mut Context<'_>) -> Action {
         if self.locks.acquire(cx, self.rank, WaitPolicy::Any, WaitPolicy::LowerPriority)
             != LockResult::Acquired
@@ -278,7 +286,7 @@ impl CommitOp {
         self.validate_from(cx, 0)
     }
 
-    /// Validates the keys of which this node is a replica, starting with the part at index `first`. If none
+    /// Validates the keys for which this node is a replica, starting at index `first` of `parts`. If no key
     /// has changed, starts the prepare phase.
     fn validate_from(&mut self, cx: &mut Context<'_>, first: usize) -> Action {
         let local = cx.env.config.node;
@@ -319,8 +327,8 @@ impl CommitOp {
         self.retry(cx, true)
     }
 
-    /// Reports [`Outcome::Stale`], so that the caller runs the transaction again. `is_behind` states that
-    /// other replicas may have newer rows than this node, so that the next attempt must read at the read
+    /// Reports [`Outcome::Stale`], so that the caller runs the transaction again. `is_behind` means that
+    /// other replicas may have newer rows than this node. In that case the next attempt must read at the read
     /// level.
     fn retry(&mut self, cx: &mut Context<'_>, is_behind: bool) -> Action {
         cx.env.statistics.conflict_retries += 1;
@@ -334,13 +342,13 @@ impl CommitOp {
         matches!(self.phase, Phase::Locking | Phase::Validating(_) | Phase::Preparing)
     }
 
-    /// The parts of the keys that the transaction writes, each with the `KeyProgress` of its key.
+    /// The [`Part`] and the `KeyProgress` of each key that the transaction writes.
     fn written_parts(&self) -> impl Iterator<Item = (&Part, &KeyProgress)> {
         self.parts.iter().zip(&self.key_progress).filter(|(part, _)| part.writes())
     }
 
-    /// The number of nodes that have applied the rows of a key, for the written key with the lowest such
-    /// number; `None` unless the transaction has committed a write.
+    /// Counts, for each written key, the nodes that have applied the key's rows, and returns the lowest
+    /// count. Returns `None` if the transaction has not committed or writes nothing.
     pub(crate) fn acknowledged(&self) -> Option<usize> {
         let lowest = self.written_parts().map(|(_, progress)| progress.written.acked()).min();
         lowest.filter(|_| matches!(self.phase, Phase::Applying(_)))
@@ -354,7 +362,7 @@ impl CommitOp {
         )
     }
 
-    /// Takes the next steps of the commit that the replies received so far allow.
+    /// Continues the commit as far as possible with the replies received so far.
     fn advance(&mut self, cx: &mut Context<'_>) -> Action {
         match self.phase {
             Phase::Preparing => self.advance_preparing(cx),
@@ -364,16 +372,18 @@ impl CommitOp {
         }
     }
 
-    /// Adjusts an `action` that reports the outcome, and returns any other action unchanged. A committed
-    /// transaction is not removed when its outcome is reported, but continues in the background until the
-    /// other replicas have the rows.
+    /// Returns the action to take in place of `action`. If `action` would finish the operation of a committed
+    /// transaction, the outcome is reported but the operation continues in the background until the other
+    /// replicas have the rows. Any other action is returned unchanged.
     fn finalize(&mut self, cx: &mut Context<'_>, action: Action) -> Action {
         let Action::Finish(outcome) = action else { return action };
         assert!(!self.has_reported_outcome, "a transaction reports its outcome only once");
         self.has_reported_outcome = true;
         // After a timeout, list elements that the transaction pushed may be stored on other replicas but not
-        // on this node. This node must then switch to a new writer ID, the ID with which it labels the
-        // elements that it pushes (see `CoordinatorConfig::writer_id`).
+        // on this node. This node must then switch to a new *writer ID*, the ID with which it labels the
+        // elements that it pushes. A pop removes all elements with one writer ID up to a position, so under
+        // the old ID it could remove an element that this node has never seen (see
+        // `CoordinatorConfig::writer_id`).
         if matches!(outcome, Outcome::Failed(Failure::Timeout { .. })) {
             cx.env.rotate_writer_id();
         }
@@ -386,7 +396,7 @@ impl CommitOp {
 }
 
 impl KeyProgress {
-    /// The replica index of `node`, if it is a participant.
+    /// The index of `node` in `replicas`, if `node` is asked to prepare this key.
     fn participant_index(&self, node: NodeId) -> Option<usize> {
         self.replicas.index_of(node).filter(|&index| self.participants & bit(index) != 0)
     }

@@ -14,7 +14,7 @@ use crate::transaction::Part;
 pub(super) struct KeyLocks {
     /// The hashes of the keys. A lock is identified by the hash of its key.
     hashes: Vec<u64>,
-    /// The length of the prefix of `hashes` that is locked.
+    /// How many of the locks are held. They are always the first ones in `hashes`.
     acquired_count: usize,
 }
 
@@ -31,10 +31,13 @@ impl KeyLocks {
         self.hashes.is_empty()
     }
 
-    /// Acquires the locks that are not held yet, with the wait-die priority `rank`. `first_policy` determines
-    /// which other operations the transaction may wait for while it holds no lock, and `rest_policy` applies
-    /// once it holds one. If a lock is refused while others are held, releases all locks and starts over,
-    /// beginning with the lock that was refused.
+    /// Acquires the locks that are not held yet. `rank` is the transaction's priority under the wait-die
+    /// rule, which prevents deadlock: the lower the rank, the higher the priority.
+    ///
+    /// `first_policy` determines which other operations the transaction may wait for while it holds no lock,
+    /// and `rest_policy` applies once it holds one. If the request for a lock is rejected while the
+    /// transaction holds other locks, this method releases all locks and starts over, beginning with the lock
+    /// that it did not get.
     pub(super) fn acquire(
         &mut self,
         cx: &mut Context<'_>,
@@ -68,7 +71,7 @@ impl KeyLocks {
         parts.iter().all(|part| locked.contains(&part.key().hash64()))
     }
 
-    /// Removes the keys that are not locked from the list.
+    /// Shortens the list to the locks that are held.
     pub(super) fn retain_acquired(&mut self) {
         self.hashes.truncate(self.acquired_count);
     }

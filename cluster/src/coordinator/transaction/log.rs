@@ -2,8 +2,8 @@
 //! node's [`TransactionTable`].
 //!
 //! The key of a log entry consists of the transaction ID and an index. The entry at index 0 holds this node's
-//! Paxos record (its promise, its vote and the decision), and the nodes that take part in the transaction.
-//! The entries after it hold the intent.
+//! Paxos record (its promise, its vote and the decision), and the transaction's `members`, the nodes that
+//! take part in it. The entries from index 1 on hold the intent, which is split into chunks.
 //!
 //! ```text
 //! key   = hlc u64 | coordinator u64 | index u32        big-endian
@@ -11,9 +11,10 @@
 //!         a chunk of the encoded intent                from index 1 on
 //! ```
 //!
-//! The last chunk of an intent is shorter than [`CHUNK_BYTES`], and may be empty. The chunks of one intent
-//! may be written in separate batches, so a crash can leave some of them missing. The node has never
-//! acknowledged such an incomplete intent, so the intent is ignored.
+//! The last chunk of an intent is recognized by being shorter than [`CHUNK_BYTES`], and may be empty. The
+//! chunks of one intent may be written in separate batches, so a crash can leave some of them missing. A node
+//! acknowledges an intent only after all chunks are on disk, so it can safely ignore an incomplete intent
+//! when it restarts.
 
 use std::collections::BTreeMap;
 
@@ -64,9 +65,13 @@ pub(super) fn chunks(id: TransactionId, intent: &[u8]) -> impl Iterator<Item = (
 /// The log entries of one transaction.
 #[derive(Default)]
 struct LoggedTransaction {
+    /// The value of the entry at index 0, if the log has that entry.
     record: Option<Vec<u8>>,
+    /// The concatenated chunks of the intent.
     intent: Vec<u8>,
+    /// How many chunks the log has. This is less than `last_index` if a chunk is missing.
     chunks: u32,
+    /// The highest index among the entries.
     last_index: u32,
     has_last_chunk: bool,
 }
@@ -121,9 +126,9 @@ impl TransactionTable {
         store.commit(&mut batch).map(drop)
     }
 
-    /// The timestamp of the oldest row that an intent in the log of `store` may still apply. Tombstone GC
-    /// must keep the tombstones that are newer than this timestamp, or applying the intent could bring back a
-    /// deleted value.
+    /// The timestamp of the oldest row in any intent in the log of `store`. Tombstone GC must keep the
+    /// tombstones that are newer than this timestamp, because otherwise applying the intent could bring back
+    /// a deleted value.
     ///
     /// Returns the maximum timestamp if there is no intent, and [`Hlc::ZERO`] if the log is malformed.
     pub(crate) fn oldest_logged_timestamp(store: &Store) -> Result<Hlc, StorageError> {

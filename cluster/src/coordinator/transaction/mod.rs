@@ -6,11 +6,11 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `commit` | the coordinator's side of the commit: prepare, propose, apply |
+//! | `commit` | how the coordinator has a transaction prepared, decided and applied |
 //! | `prepare` | how a participant locks and validates the keys that it stores |
 //! | `table` | the table of a node's unfinished transactions, and the keys that their intents block |
 //! | `participant` | how a node persists an intent and its Paxos votes, and applies or discards the intent |
-//! | `log` | the on-disk layout of the transaction table |
+//! | `log` | the *transaction log*, which is the on-disk form of that table |
 //! | `recovery` | how a node finishes a transaction that the coordinator has left unfinished |
 //! | `reads` | how reads wait for intents |
 //! | `key_locks` | how a transaction acquires the locks of its keys |
@@ -34,10 +34,12 @@ use self::reads::BlockedRead;
 use crate::coordinator::shell::LogKey;
 use crate::time::MonoMicros;
 
-/// Per-worker transaction state, in addition to the node's shared [`TransactionTable`].
+/// The transaction state that each worker keeps for itself. The rest is in the [`TransactionTable`], which
+/// all workers of a node share.
 #[derive(Debug, Default)]
 pub(crate) struct WorkerTransactionState {
-    /// When the table is next checked for overdue transactions; `None` if it was empty at the last check.
+    /// When this worker next checks the table for transactions that need recovery; `None` if the table was
+    /// empty at the last check.
     check_at: Option<MonoMicros>,
     /// The keys of the entries that must be deleted from the transaction log. The deletions are added to the
     /// next write to the log, so that they usually need no disk write of their own.

@@ -22,7 +22,7 @@ use crate::transaction::paxos::{Ballot, Decision, PaxosReply, PaxosRequest, Tran
 use crate::transaction::{Part, TransactionId, TransactionMembers};
 
 /// The assumed rate at which a node writes an intent to disk. The timeouts of a transaction are extended by
-/// the time that its intent takes at this rate.
+/// the time that it would take to write the intent at this rate.
 const BYTES_PER_MS: usize = 5_000;
 
 /// The recipient of a reply.
@@ -32,7 +32,7 @@ pub(crate) enum Requester {
         link: LinkId,
         request: RequestId,
     },
-    /// An operation of this worker.
+    /// An operation that runs on this worker.
     Local(RequestId),
 }
 
@@ -44,7 +44,7 @@ pub(super) struct PendingWrite {
     /// The reply to send after the write; `None` if the write serves a prepare request rather than a Paxos
     /// request.
     reply: Option<PaxosReply>,
-    /// The steps that were last submitted to the store.
+    /// The steps of the update that were most recently submitted to the store.
     steps: Steps,
     /// How many results the store has yet to report for those steps.
     outstanding: usize,
@@ -53,7 +53,8 @@ pub(super) struct PendingWrite {
     is_canceled: bool,
 }
 
-/// The steps of a write, in the order in which they must reach the disk.
+/// A selection of the three steps that a write can consist of: logging the intent, logging the record, and
+/// applying the transaction's rows. The steps must reach the disk in that order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Steps {
     logs_intent: bool,
@@ -68,8 +69,8 @@ impl Environment {
     }
 
     /// The timeouts of an entry that is created at `now` for a transaction that writes `bytes` bytes.
-    /// Recovery starts shortly before the transaction counts as in doubt, which is when operations on its
-    /// keys stop waiting and fail.
+    /// Recovery starts shortly before the transaction counts as in doubt. Once the transaction is in doubt,
+    /// operations on its keys stop waiting for it and fail.
     pub(super) fn new_timing(&self, now: MonoMicros, bytes: usize) -> Timing {
         let recover_at = now + self.config.timeout / 2 + self.time_to_write(bytes);
         Timing { recover_at, in_doubt_at: recover_at + self.config.timeout / 8, ..Timing::default() }
@@ -92,8 +93,9 @@ impl Environment {
         None
     }
 
-    /// Persists the intent of the entry that was just [registered](Environment::register_transaction), then
-    /// replies to `requester`.
+    /// Persists the intent of the entry that was just [registered](Environment::register_transaction).
+    /// Returns the reply if it is available immediately. Otherwise `requester` receives the reply once the
+    /// intent is stored.
     pub(super) fn log_intent(
         &mut self,
         shell: &mut dyn Shell,
@@ -198,9 +200,9 @@ impl Environment {
 
     /// The steps that must be written next, so that the state of `entry` on disk eventually matches `record`.
     ///
-    /// A batch is atomic, so all steps usually go into the same batch. A large value may be stored in a
-    /// separate batch, though. If the intent or its rows are large, the steps are therefore submitted one at
-    /// a time, each after the previous one has been stored.
+    /// A batch is atomic, so all steps usually go into the same batch. However, the store may put a large
+    /// value into a separate batch, which could reach the disk out of order. If the intent or its rows are
+    /// large, the steps are therefore submitted one at a time, each after the previous one has been stored.
     fn next_steps(&self, entry: &Entry, record: &TransactionRecord) -> Steps {
         let logs_record = *record != entry.record;
         let Some(intent) = entry.intent.as_ref().filter(|_| record.decision != Some(Decision::Abort)) else {
@@ -214,8 +216,8 @@ impl Environment {
         match is_large {
             true if logs_intent => Steps { logs_intent, ..Steps::default() },
             true if logs_record => Steps { logs_record, ..Steps::default() },
-            // Only this node takes part in the transaction. No other node will ask for the decision, so it
-            // need not be logged.
+            // Only this node takes part in the transaction. No other node will ask for the decision, so the
+            // decision need not be logged.
             false if applies_rows && entry.members.nodes == [self.config.node] => {
                 Steps { applies_rows, ..Steps::default() }
             }
@@ -233,7 +235,7 @@ impl Environment {
             >= self.config.large_bytes
     }
 
-    /// Submits the steps of `write` to the store. Returns how many results will follow.
+    /// Submits the steps of `write` to the store. Returns how many results the store will report for them.
     fn start_steps(
         &mut self,
         shell: &mut dyn Shell,
@@ -294,8 +296,8 @@ impl Environment {
         }
     }
 
-    /// Discards the intent of a transaction that will not commit, or has committed without this node as a
-    /// participant. This node's Paxos votes are kept.
+    /// Discards the intent of a transaction that will not commit, or that has committed without this node as
+    /// a participant. This node's Paxos votes are kept.
     pub(super) fn cancel_intent(&mut self, shell: &mut dyn Shell, now: MonoMicros, id: TransactionId) {
         self.schedule_check(now);
         let table = Arc::clone(&self.config.transactions);
@@ -312,8 +314,8 @@ impl Environment {
         self.schedule_check(now);
         let table = Arc::clone(&self.config.transactions);
         let mut state = table.lock();
-        // An entry with a write in progress cannot be deleted now. It will be recovered later, and that
-        // recovery ends with another request to delete it.
+        // An entry with a write in progress cannot be deleted now. Because the entry stays in the table, this
+        // node will later recover the transaction, and that recovery ends by deleting the entry.
         let Some(entry) = state.entries.get_mut(&id).filter(|entry| entry.write.is_none()) else { return };
         if std::mem::take(&mut entry.record) != TransactionRecord::default() {
             self.transaction_state.obsolete_log_keys.push(log::record_key(id));
@@ -382,7 +384,7 @@ impl Coordinator {
         self.env.delete_record(shell, now.mono, id);
     }
 
-    /// Handles one store result for the write of transaction `id`.
+    /// Handles one of the results that the store reports for the [`PendingWrite`] of transaction `id`.
     pub(in crate::coordinator) fn on_transaction_written(
         &mut self,
         shell: &mut dyn Shell,

@@ -3,8 +3,8 @@
 //! [`Part`] per key, which holds the digest of the record that the transaction read and the rows that it
 //! writes.
 //!
-//! Wait-die prevents deadlock: a transaction waits for younger lock holders, and is rejected if it conflicts
-//! with an older one.
+//! The wait-die rule prevents deadlock: a transaction waits for a lock that a younger transaction holds, and
+//! is rejected if an older transaction holds the lock.
 
 use gyre_storage::{Projection, Version};
 
@@ -23,11 +23,11 @@ use crate::node::NodeId;
 use crate::time::Now;
 use crate::transaction::{Intent, Part, TransactionId};
 
-/// The *round* of the local reads that validate the keys. A round is a number that is embedded in a request
-/// ID, so that a result can be matched to the step that requested it.
+/// The tag of the local reads that validate the keys. A tag, called `round` in the code, is a number that is
+/// embedded in a request ID, so that a result can be matched to the step that requested it.
 pub(super) const VALIDATING: u8 = 1;
 
-/// The result of comparing a key with the record that the transaction read.
+/// The result of comparing a key's current record with the record that the transaction read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Validation {
     Unchanged,
@@ -36,12 +36,12 @@ pub(super) enum Validation {
     Failed(Reason),
 }
 
-/// Validates `part`, whose key is locked. Returns `None` if the record needs a disk read; pass the result of
-/// that read to [`validate_response`].
+/// Validates the key of `part`, which must be locked. Returns `None` if the record must first be read from
+/// disk. The caller then passes the result of that read to [`validate_response`].
 ///
 /// If the transaction writes the key, this call also protects concurrent blind writes from being lost. When
 /// such a write arrives later with an older version than the transaction's rows, this node reports it as
-/// superseded, and its coordinator resends it with a newer version.
+/// superseded, and the node that coordinates the write resends it with a newer version.
 pub(super) fn validate(cx: &mut Context<'_>, part: &Part, quorum_mode: QuorumMode) -> Option<Validation> {
     let (key, table) = (part.key(), &cx.env.config.transactions);
     if let Some(reason) = table
@@ -53,8 +53,9 @@ pub(super) fn validate(cx: &mut Context<'_>, part: &Part, quorum_mode: QuorumMod
     if part.writes() && !cx.shell.begin_rmw(key, part.rows.newest_version()) {
         return Some(Validation::Changed);
     }
-    // Wait for the whole record, even if it must be loaded from disk. With `Projection::WholeIfReady`, every
-    // validation of a large collection that the row cache does not keep would fail.
+    // Wait for the whole record, even if it must be loaded from disk. A read with `Projection::WholeIfReady`
+    // does not wait for a large collection to load, so a collection that is not kept in the row cache could
+    // never be validated.
     let record =
         cx.shell.read(Ticket::Versions(cx.op.request(VALIDATING)), key.with_projection(Projection::Whole))?;
     Some(validate_response(part, &Content::Versions(record)))
@@ -115,7 +116,8 @@ impl Coordinator {
 }
 
 /// The operation that serves a prepare request. It ends when the intent is added to the [transaction
-/// table](super::table), or when the request is answered without persisting an intent.
+/// table](super::table), or when the request is answered without an intent, because it was rejected or the
+/// transaction only reads.
 #[derive(Debug)]
 pub(crate) struct PrepareOp {
     link: LinkId,
@@ -141,8 +143,8 @@ impl PrepareOp {
         }
     }
 
-    /// Validates the keys, starting with the part at index `first`. If none has changed, prepares the
-    /// transaction.
+    /// Validates the keys, starting at index `first` of the intent's `parts`. If no key has changed, prepares
+    /// the transaction.
     fn validate_from(&mut self, cx: &mut Context<'_>, first: usize) -> Action {
         let parts = self.intent.parts.iter().enumerate().skip(first);
         for (index, part) in parts.filter(|(_, part)| part.needs_validation) {
@@ -172,8 +174,8 @@ impl PrepareOp {
         if let Some(rejected) =
             cx.env.register_transaction(cx.now.mono, id, Entry::new(members, Some(intent), timing))
         {
-            // The table already has an entry for this transaction, because a node that is recovering it has
-            // contacted this node.
+            // The table already has an entry for this transaction, because another node has begun to recover
+            // the transaction and has sent this node a Paxos request.
             self.locks = rejected.intent.map(|intent| intent.locks).unwrap_or_default();
             return self.reject(cx, Validation::Failed(Reason::Busy));
         }

@@ -1,9 +1,10 @@
-//! Reads at QUORUM and above wait for the intents on their key.
+//! A read at QUORUM or ALL waits until the intents on its key have been applied or discarded.
 //!
-//! Once any row of a transaction is visible, the following holds for each key that the transaction writes: a
-//! majority of the key's replicas has either applied the transaction or holds its intent. A later quorum read
-//! overlaps that majority, so it never misses part of a transaction that an earlier read has observed. A read
-//! waits only for intents that existed when it arrived, so a stream of transactions cannot starve it.
+//! Once any row of a transaction is visible, the following holds for each key that the transaction writes:
+//! there is a majority of the key's replicas in which each replica has applied the transaction or holds its
+//! intent. A later quorum read overlaps that majority, so once one read has seen a write of the transaction,
+//! later reads see all of its writes. A read waits only for intents that existed when it arrived, so a steady
+//! flow of new transactions cannot delay it forever.
 
 use std::time::Duration;
 
@@ -33,10 +34,11 @@ pub(super) struct BlockedRead {
 }
 
 impl Environment {
-    /// Like [`Shell::read`], but above the level ONE it first waits for the intents on `key`.
+    /// Like [`Shell::read`], but a read at QUORUM or ALL first waits until the intents on `key` have been
+    /// applied or discarded.
     ///
-    /// The read fails if one of those transactions is in doubt. As an exception, a read with a sloppy quorum
-    /// ignores an intent whose outcome cannot be learned because of a [network
+    /// The read fails if one of these intents belongs to a transaction that is in doubt. As an exception, a
+    /// read with a sloppy quorum ignores an intent whose outcome cannot be learned because of a [network
     /// partition](super::table::Timing::is_partitioned).
     pub(crate) fn read_committed(
         &mut self,

@@ -1,12 +1,12 @@
-//! Recovery: if the coordinator does not finish a transaction, any node that has an entry for the transaction
-//! in its [transaction table](super::table) finishes it.
+//! Recovery of unfinished transactions. If the coordinator does not finish a transaction, any node that has
+//! an entry for it in its [transaction table](super::table) takes over as follows:
 //!
 //! 1. If the node does not know the decision, it runs a ballot of [Paxos](crate::transaction::paxos) among
 //!    the *acceptors*, the replicas that vote on the transaction's outcome.
-//! 2. It announces the decision to all nodes that take part in the transaction, which apply or discard their
-//!    intents.
-//! 3. Once all of these nodes have acknowledged the decision, it asks them to delete their *records* of the
-//!    transaction, which hold their Paxos votes and the decision.
+//! 2. The node announces the decision to all nodes that take part in the transaction. These nodes apply or
+//!    discard their intents.
+//! 3. Once all of these nodes have acknowledged the decision, the recovering node asks them to delete their
+//!    *records* of the transaction. A node's record holds its Paxos votes and the decision.
 //!
 //! An attempt that fails is repeated with exponential backoff. An intent is never dropped because of a
 //! timeout.
@@ -29,26 +29,27 @@ use crate::time::{MonoMicros, Now};
 use crate::transaction::paxos::{Ballot, Decision, NextStep, PaxosReply, PaxosRequest, Proposer};
 use crate::transaction::{TransactionId, TransactionMembers};
 
-/// How often a worker checks the transaction table for overdue transactions, as long as the table is not
-/// empty.
+/// How often a worker checks the transaction table for transactions that need recovery, as long as the table
+/// is not empty.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// Nodes start recovery one after another at this interval, so that their ballots rarely compete.
 const STAGGER_INTERVAL: Duration = Duration::from_millis(40);
 /// The longest delay before a node starts recovery, as a multiple of [`STAGGER_INTERVAL`].
 const STAGGER_STEPS_MAX: usize = 6;
-/// The pause after the first failed attempt. It doubles up to [`BACKOFF_DOUBLINGS_MAX`] times.
+/// The pause after the first failed attempt. The pause doubles with each further attempt, at most
+/// [`BACKOFF_DOUBLINGS_MAX`] times.
 const BACKOFF: Duration = Duration::from_millis(50);
 const BACKOFF_DOUBLINGS_MAX: u32 = 4;
 /// How long recovery waits for an unreachable node before it continues without that node. This applies only
 /// to an acceptor that is being removed from the ring, and to a coordinator that is not in the ring.
 const DEPARTURE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The *round* of the requests of Paxos phase 1. A round is a number that is embedded in a request ID, so
-/// that a reply can be matched to the step that sent the request.
+/// The tag of the requests of Paxos phase 1. A tag, called `round` in the code, is a number that is embedded
+/// in a request ID, so that a reply can be matched to the step that sent the request.
 const PROMISING: u8 = 1;
-/// The round of the requests of Paxos phase 2.
+/// The tag of the requests of Paxos phase 2.
 const ACCEPTING: u8 = 2;
-/// The round of the requests that announce the decision.
+/// The tag of the requests that announce the decision.
 const ANNOUNCING: u8 = 3;
 
 impl Timing {
@@ -83,7 +84,7 @@ impl Environment {
         node == self.config.node || self.is_alive(node)
     }
 
-    /// Whether `node` has left the cluster since a transaction with `members` began.
+    /// Whether `node` has left the cluster since `members`, the nodes of a transaction, were chosen.
     fn has_left(&self, node: NodeId, members: &TransactionMembers) -> bool {
         !self.is_reachable(node) && self.epoch >= members.epoch && !self.ring.contains(node)
     }
@@ -118,8 +119,8 @@ impl Environment {
             || is_overdue && self.ring.contains(node) && !(0..SLOTS).any(remains_owner)
     }
 
-    /// How long this node waits before it recovers a transaction with `members`: one [`STAGGER_INTERVAL`] for
-    /// each live node of the transaction that has a lower ID.
+    /// How long this node waits before it recovers a transaction: one [`STAGGER_INTERVAL`] for each live node
+    /// in the transaction's `members` that has a lower ID than this node.
     fn stagger_delay(&self, members: &TransactionMembers) -> Duration {
         let earlier_nodes =
             members.nodes.iter().filter(|&&node| node < self.config.node && self.is_alive(node)).count();
@@ -245,12 +246,13 @@ impl Coordinator {
 pub(crate) struct RecoveryOp {
     id: TransactionId,
     members: TransactionMembers,
-    /// The sequence number of the entry being recovered.
+    /// The [sequence number](Entry::sequence) of the table entry that is being recovered.
     sequence: u64,
     ballot: Ballot,
     proposer: Proposer,
+    /// The tag of the current request: [`PROMISING`], [`ACCEPTING`] or [`ANNOUNCING`].
     round: u8,
-    /// The nodes that have not replied in this round.
+    /// The nodes that have not yet replied to the current request.
     awaited: Vec<NodeId>,
     /// The nodes that have left the cluster, and need not acknowledge the decision.
     skipped: Vec<NodeId>,
@@ -265,7 +267,7 @@ impl RecoveryOp {
         state.entries.get_mut(&self.id).filter(|entry| entry.sequence == self.sequence).map(inspect)
     }
 
-    /// Starts `round` by sending `step` to `nodes`.
+    /// Starts the next phase of the recovery by sending the request `step`, with the tag `round`, to `nodes`.
     fn send_round(
         &mut self,
         cx: &mut Context<'_>,
@@ -360,7 +362,7 @@ impl RecoveryOp {
 }
 
 impl Context<'_> {
-    /// Asks `nodes`, which may include this one, to delete their records of transaction `id`.
+    /// Asks `nodes`, which may include this node, to delete their records of transaction `id`.
     pub(super) fn forget_transaction(&mut self, id: TransactionId, nodes: impl Iterator<Item = NodeId>) {
         for node in nodes {
             if self.is_self(node) {

@@ -1,9 +1,10 @@
 //! The unfinished transactions of a node, shared by its workers.
 //!
 //! An intent protects its keys in two ways. First, it holds their locks, so that other writers wait in the
-//! lock queues. Second, it is listed in an index by key, which every validation and every quorum read checks.
-//! The locks are released once the transaction is [in doubt](Timing::in_doubt_at), and do not survive a
-//! restart. The index entries last until the intent is applied or discarded.
+//! lock queues. Second, its keys are listed in an index, which is checked by every quorum read and by every
+//! transaction that validates a key. The locks are released once the transaction is [in
+//! doubt](Timing::in_doubt_at), and do not survive a restart. The index entries last until the intent is
+//! applied or discarded.
 //!
 //! The table also lists the *reserved* keys. A primary reserves a key while the outcome of its
 //! compare-and-set on that key is unknown, so that no other write of the key is accepted in the meantime.
@@ -31,16 +32,17 @@ const FILTER_BUCKETS: usize = 4_096;
 #[derive(Debug)]
 pub struct TransactionTable {
     state: Mutex<State>,
-    /// For each bucket, the number of blocked or reserved keys that hash to it. If the count for a key is
-    /// zero, as it is for most reads, the mutex need not be locked.
+    /// For each bucket, the number of blocked or reserved keys that hash to it. If the count in a key's
+    /// bucket is zero, as it usually is, an operation on that key need not lock `state`.
     filter: Box<[AtomicU32]>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct State {
     pub(super) entries: BTreeMap<TransactionId, Entry>,
-    /// The index of the keys that intents block, by key hash and transaction. An intent always blocks writes
-    /// of the key. The value is `true` if it blocks reads too.
+    /// The index of the blocked keys, with one item for each combination of a key's hash and a transaction
+    /// whose intent blocks that key. An intent always blocks writes of the key. The item's value is `true` if
+    /// the intent blocks reads too.
     blocked_keys: BTreeMap<(u64, TransactionId), bool>,
     /// The hashes of the reserved keys.
     reserved: BTreeSet<u64>,
@@ -64,17 +66,18 @@ pub(super) struct Entry {
     /// The position of this entry in the order of insertion. It distinguishes this entry from one that is
     /// created later for the same transaction.
     pub(super) sequence: u64,
-    /// Set if this node coordinates the transaction. The cell is shared with the commit operation, which can
-    /// therefore read the decision that this node has stored even after this entry has been deleted.
+    /// The decision that this node has stored; `None` unless this node coordinates the transaction. The
+    /// `OnceLock` is shared with the commit operation, so that the operation can read the decision even after
+    /// this entry has been deleted.
     pub(super) learned_decision: Option<Arc<OnceLock<Decision>>>,
     pub(super) timing: Timing,
 }
 
-/// An intent that is neither applied nor discarded.
+/// An intent that has not been applied or discarded yet.
 #[derive(Debug)]
 pub(super) struct HeldIntent {
-    /// One element for each key: the digest of the record that the transaction read, and the rows that it
-    /// writes.
+    /// One `Part` for each key, which holds the digest of the record that the transaction read, and the rows
+    /// that it writes.
     pub(super) parts: Vec<Part>,
     pub(super) locks: KeyLocks,
     /// The encoded intent, until it has been written to the log.
@@ -92,8 +95,9 @@ pub(super) struct Timing {
     pub(super) attempts: u32,
     /// The highest ballot that this node has tried or seen.
     pub(super) ballot: Ballot,
-    /// Whether the Paxos acceptors, which decide the outcome, are on the other side of a network partition.
-    /// Operations with sloppy quorums then ignore the intent.
+    /// Whether the Paxos acceptors, which decide the outcome, appear to be on the other side of a network
+    /// partition, because this node cannot reach a majority of them. Operations with sloppy quorums then
+    /// ignore the intent.
     pub(super) is_partitioned: bool,
 }
 
@@ -153,8 +157,9 @@ impl TransactionTable {
         entry.sequence = state.inserted_count;
         if let Some(intent) = &entry.intent {
             // An intent that was loaded after a restart holds no locks, so a writer cannot wait for it in a
-            // lock queue. The writer waits in its quorum read of the key instead. Such an intent must
-            // therefore block reads of all its keys, including those that it does not write.
+            // lock queue. Instead, the writer waits when it reads the key from a quorum before it retries.
+            // Such an intent must therefore block reads of all its keys, including those that it does not
+            // write.
             let has_no_locks = intent.locks.is_empty();
             for part in intent.parts.iter().filter(|part| part.needs_validation) {
                 let (hash, blocks_reads) = (part.key().hash64(), part.writes() || has_no_locks);
@@ -194,14 +199,15 @@ impl TransactionTable {
         self.bucket(key_hash).fetch_sub(1, Ordering::SeqCst);
     }
 
-    /// Whether an intent or a reservation may block keys that hash to `key_hash`. Takes no lock.
+    /// Whether an intent or a reservation may block keys that hash to `key_hash`. This check does not lock
+    /// the mutex.
     pub(super) fn may_block(&self, key_hash: u64) -> bool {
         self.bucket(key_hash).load(Ordering::SeqCst) > 0
     }
 
-    /// The reason, if any, why an intent or a reservation keeps this node from validating a transaction or
-    /// accepting a compare-and-set on a key that hashes to `key_hash`: [`Reason::Busy`] or
-    /// [`Reason::InDoubt`].
+    /// Checks whether an intent or a reservation blocks the keys that hash to `key_hash`. If so, this node
+    /// must neither validate such a key for a transaction nor accept a compare-and-set on it, and the result
+    /// is the reason to report: [`Reason::Busy`] or [`Reason::InDoubt`].
     pub(crate) fn conflict(
         &self,
         key_hash: u64,

@@ -1,5 +1,7 @@
-//! Gossip at the maximum cluster size: messages stay within the size limit, and successive SYN messages, each
-//! with one *page* of the member list, cover every member.
+//! Gossip at the maximum cluster size: messages stay within the size limit, and every member is eventually
+//! gossiped. A SYN, the first message of a gossip exchange, has room for only one *page* of the member list,
+//! so successive SYNs carry successive pages. An urgent update is *piggybacked*: for a while, it is added to
+//! every SYN.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +10,7 @@ use crate::topology::MEMBERS_MAX;
 
 const MEMBER_COUNT: u64 = MEMBERS_MAX as u64;
 
-/// An ID that uses all 64 bits, like a random one.
+/// Maps `index` to a node ID. Like real, random node IDs, the results are spread over the whole 64-bit range.
 fn scattered_id(index: u64) -> u64 {
     index.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1
 }
@@ -67,8 +69,8 @@ fn a_new_node_receives_the_state_of_all_members() {
         exchanges += 1;
         assert!(exchanges < 400, "too many exchanges for the entries of {MEMBER_COUNT} members");
     }
-    // The two nodes differ in their view of `nodes[0]`, so exclude that member: `nodes[1]` was set up with a
-    // heartbeat of `nodes[0]` that `nodes[0]` itself has not reached yet.
+    // Compare the two nodes' views of every member except `nodes[0]`. Their views of that member differ,
+    // because the setup told `nodes[1]` that its heartbeat counter is 7, whereas it is really still 0.
     let others = |gossip: &Gossip| {
         gossip.members.iter().filter(|peer| peer.id != ids[0]).map(Peer::digest).collect::<Vec<_>>()
     };
@@ -88,6 +90,7 @@ fn urgent_updates_are_piggybacked_on_every_page() {
         after_version: 1,
         entries: [GossipEntry { kind: 5, version: 2, value: [9, 0, 0, 0].into() }].into(),
     };
+    // An entry of kind 5 is the node's weight, and a change of the weight is urgent.
     nodes[0].apply_delta(&delta, &mut Vec::new());
     // Start each page just after the third node, so that its digest is in the SYN only if it is piggybacked.
     for round in 0..=PIGGYBACK_ROUNDS {
@@ -111,6 +114,7 @@ fn at_round(round: u64) -> MonoMicros {
     at(round * 1_000)
 }
 
+/// A list with a single entry of kind 8, which is a node's load (its number of clients).
 fn load_entries(version: u64) -> Vec<GossipEntry> {
     vec![GossipEntry { kind: 8, version, value: 5u64.to_le_bytes().into() }]
 }

@@ -1,5 +1,6 @@
-//! Property tests: messages round-trip, hostile bytes are rejected, merging is a union, and exchanges
-//! converge despite loss, duplication and reordering.
+//! Property tests of gossip: messages round-trip, and hostile bytes are rejected. Merging a node's *entries*
+//! (the versioned items of its state) gives the same result in any order. All nodes converge on the same
+//! state even if messages are lost, duplicated or reordered.
 
 use proptest::prelude::*;
 
@@ -15,7 +16,8 @@ fn entry() -> impl Strategy<Value = GossipEntry> {
     })
 }
 
-/// Entries of unknown kinds, whose values are not validated.
+/// Generates entries of kinds that Gyre does not define. Their values are not validated, so any bytes will
+/// do.
 fn entries() -> impl Strategy<Value = Vec<GossipEntry>> {
     prop::collection::vec(entry(), 0..8).prop_map(|mut entries| {
         entries.sort_by_key(|entry| entry.kind);
@@ -74,7 +76,7 @@ proptest! {
     }
 
     #[test]
-    fn truncated_messages_are_rejected_and_corrupt_ones_never_panic(
+    fn truncated_messages_are_rejected_and_corrupt_ones_never_cause_a_panic(
         message in message(),
         cut in any::<prop::sample::Index>(),
         corruption in any::<(prop::sample::Index, u8)>(),
@@ -91,7 +93,7 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..300), step in 1u8..=3) {
+    fn decoding_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..300), step in 1u8..=3) {
         let _ = GossipMessage::decode(&bytes);
         let mut bytes = bytes;
         bytes.insert(0, step);
@@ -99,7 +101,9 @@ proptest! {
     }
 
     #[test]
-    fn merging_entries_is_a_union(a in entries(), b in entries(), c in entries()) {
+    fn merging_entries_is_commutative_associative_and_idempotent(
+        a in entries(), b in entries(), c in entries(),
+    ) {
         let left = merged(&[&a, &b, &c]);
         prop_assert_eq!(&left, &merged(&[&c, &b, &a]), "merging is commutative");
         let mut right = GossipEntries::default();
@@ -176,8 +180,8 @@ proptest! {
                 }
             }
         }
-        // Each node exchanges with the next one, in a circle. Two such passes propagate all state to all
-        // nodes.
+        // Each node gossips with the next one, and the last with the first. Two such passes propagate all
+        // state to all nodes.
         for _ in 0..2 {
             (0..5).for_each(|a| { exchange(&mut nodes, a, (a + 1) % 5, START); });
         }
@@ -194,7 +198,7 @@ proptest! {
 }
 
 #[test]
-fn a_known_entry_with_a_malformed_value_is_rejected() {
+fn an_entry_of_a_known_kind_is_rejected_if_its_value_is_malformed() {
     let bad: [(u8, &[u8]); 6] =
         [(1, &[9]), (1, &[1, 1]), (2, &[0, 0, 1, 0]), (4, &[2]), (5, &[1, 2, 3]), (9, &[1, 2])];
     for (kind, value) in bad {
@@ -234,10 +238,10 @@ fn messages_that_exceed_a_limit_are_rejected() {
     assert!(decodes(&message(many(32), 0)));
     assert!(!decodes(&message(many(33), 0)), "too many entries");
     let oversized = (100..105).map(|kind| entry(kind, 1, 500)).collect();
-    assert!(!decodes(&message(oversized, 0)), "over the per-node size limit");
+    assert!(!decodes(&message(oversized, 0)), "the entries exceed the per-node size limit");
     let mut bytes = encoded(&message(many(1), 0));
     bytes.push(0);
-    assert!(GossipMessage::decode(&bytes).is_err(), "bytes left over");
+    assert!(GossipMessage::decode(&bytes).is_err(), "an extra byte follows the message");
     let mut long = vec![2u8; MESSAGE_BYTES_MAX + 1];
     long[0] = 1;
     assert!(GossipMessage::decode(&long).is_err());
@@ -264,7 +268,7 @@ fn unknown_entry_kinds_are_relayed() {
 }
 
 #[test]
-fn the_encoding_does_not_change() {
+fn a_message_is_encoded_as_the_expected_bytes() {
     let message = GossipMessage {
         step: GossipStep::Ack,
         topology: TopologyFingerprint { epoch: 300, digest: 0x0102 },

@@ -124,7 +124,7 @@ proptest! {
     }
 
     #[test]
-    fn truncated_and_corrupt_messages_never_panic(
+    fn decoding_a_truncated_or_corrupted_message_never_panics(
         message in message(),
         cut in any::<prop::sample::Index>(),
         corruption in any::<(prop::sample::Index, u8)>(),
@@ -137,7 +137,10 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), kind in 0u8..7) {
+    fn decoding_arbitrary_bytes_never_panics(
+        bytes in prop::collection::vec(any::<u8>(), 0..200),
+        kind in 0u8..7,
+    ) {
         let _ = RepairMessage::decode(&bytes);
         let mut bytes = bytes;
         bytes.insert(0, kind);
@@ -145,8 +148,8 @@ proptest! {
     }
 }
 
-/// A request may ask for only a limited amount of work. The decoder also rejects a split into zero subranges,
-/// and key hashes that are not in ascending order.
+/// The decoder rejects a request that asks for more work than is allowed in one request. It also rejects a
+/// request to split a range into zero subranges, and a request whose key hashes are not in ascending order.
 #[test]
 fn oversized_or_invalid_requests_are_rejected() {
     let whole = PrefixRange { from: 0, end: PREFIX_END };

@@ -66,7 +66,7 @@ fn equal_replicas_exchange_few_messages_and_no_rows() {
 }
 
 #[test]
-fn nearly_all_rows_sent_are_rows_that_differ() {
+fn hardly_any_rows_are_sent_besides_those_that_differ() {
     for differing_keys in [1usize, 20, 2_000] {
         let mut world = two_nodes_in_sync(20_000);
         for n in 0..differing_keys {
@@ -82,13 +82,13 @@ fn nearly_all_rows_sent_are_rows_that_differ() {
         world.assert_replicas_equal();
         let rows = world.rows_sent();
         println!(
-            "{differing_keys} of 20,000 differ: {rows} rows, {} bytes, {:?}",
+            "{differing_keys} of 20,000 keys differ: {rows} rows and {} bytes were sent, {:?}",
             world.bytes_sent,
             world.stats()
         );
         assert!(
             rows as f64 <= differing_keys as f64 * 1.1 + 4.0,
-            "{rows} rows for {differing_keys} that differ"
+            "{rows} rows were sent for {differing_keys} keys that differ"
         );
         let per_row = world.bytes_sent / differing_keys as u64;
         assert!(per_row < 2_500, "{per_row} bytes per differing row");
@@ -96,7 +96,7 @@ fn nearly_all_rows_sent_are_rows_that_differ() {
 }
 
 #[test]
-fn an_empty_node_receives_all_rows_in_bounded_steps() {
+fn an_empty_node_receives_all_rows_after_few_range_comparisons() {
     let mut world = World::new(2, 2);
     for n in 0..5_000 {
         world.put(&[1], &format!("key-{n}"), &[7; 32], version(1_000, 1));
@@ -106,7 +106,7 @@ fn an_empty_node_receives_all_rows_in_bounded_steps() {
     world.assert_replicas_equal();
     assert_eq!(world.rows_sent(), 5_000);
     let compared = world.stats().ranges_compared;
-    assert!(compared < 64, "ranges that one side lacks are not split: {compared}");
+    assert!(compared < 64, "{compared} ranges were compared, but ranges that one node lacks need no split");
 }
 
 /// Counts the rows sent to an empty node whose two peers both hold the same `key_count` keys. The second peer
@@ -126,10 +126,11 @@ fn rows_sent_to_empty_node(key_count: u64, delay: Duration) -> u64 {
 }
 
 #[test]
-fn missing_rows_are_rarely_received_from_two_peers() {
+fn a_node_rarely_receives_the_same_missing_row_from_both_of_its_peers() {
     let key_count = 30_000;
-    // The whole transfer takes 0.3 s. With these delays, the two sessions either start together, or the later
-    // one comes close to the slots that the earlier one is comparing.
+    // The whole transfer takes 0.3 s. With these delays, the two sessions either start together, or the
+    // second session starts on slots close to those that the first session is comparing at that moment. Both
+    // cases make duplicate transfers likely.
     let rows = [0, 60, 130, 170, 220, 260].map(Duration::from_millis).map(|delay| {
         let rows = rows_sent_to_empty_node(key_count, delay);
         assert!(rows <= key_count * 6 / 5, "{rows} rows for {key_count} missing keys, delay {delay:?}");
@@ -139,6 +140,7 @@ fn missing_rows_are_rarely_received_from_two_peers() {
     assert!(mean <= key_count * 11 / 10, "{mean} rows on average for {key_count} missing keys");
 }
 
+/// The elements of a large collection are grouped into *buckets*, each of which has its own digest.
 #[test]
 fn only_the_differing_buckets_of_a_large_collection_are_sent() {
     let mut world = World::new(2, 2);
@@ -157,7 +159,7 @@ fn only_the_differing_buckets_of_a_large_collection_are_sent() {
 }
 
 #[test]
-fn a_large_collection_that_one_side_mostly_lacks_is_sent_in_full() {
+fn a_large_collection_is_repaired_if_one_node_lacks_most_of_its_elements() {
     let mut world = World::new(2, 2);
     world.node(1).put_members("set", 0..5_000, true, version(1_000, 1));
     world.node(2).put_members("set", 9_000..9_001, true, version(1_001, 2));
@@ -168,7 +170,7 @@ fn a_large_collection_that_one_side_mostly_lacks_is_sent_in_full() {
 }
 
 #[test]
-fn a_multipage_collection_is_sent_once_whichever_node_holds_it() {
+fn a_collection_that_needs_several_messages_is_sent_only_once_whichever_node_holds_it() {
     for (holder, other) in [(1, 2), (2, 1)] {
         let mut world = World::new(2, 2);
         world.node(holder).put_members("set", 0..90_000, true, version(1_000, 1));
@@ -183,7 +185,7 @@ fn a_multipage_collection_is_sent_once_whichever_node_holds_it() {
 }
 
 #[test]
-fn many_keys_in_one_slot_and_large_values_are_repaired() {
+fn a_slot_with_many_keys_and_some_large_values_is_repaired() {
     let mut world = World::new(2, 2);
     for n in 0..1_500 {
         world.put(
@@ -205,12 +207,15 @@ fn counter_cells_are_sent_in_both_directions() {
     world.put(&[1, 2], "n", b"10", version(1, 1));
     world.node(1).put_counter("n", 71, version(1, 1), 5, version(2, 1));
     world.node(2).put_counter("n", 72, version(1, 1), 6, version(3, 2));
-    // For the key `m`, node 1 has the newer row, and node 2 has a cell that node 1 lacks.
+    // For the key `m`, node 1 has the newer row, a counter cell. Node 2 has a string value that node 1 lacks,
+    // and that value supersedes the counter cell because it starts a newer base.
     world.node(1).put_counter("m", 71, version(0, 0), 5, version(2, 1));
     world.node(2).put("m", b"1", version(1, 2));
     world.run_for(Duration::from_secs(15));
     world.run_until_idle(MINUTE);
     world.assert_replicas_equal();
+    // For `n`, node 2 sends its two rows, and node 1 sends back the merged three. For `m`, each node sends
+    // one row.
     assert_eq!(world.node(1).read("n").counters().count(), 2);
     assert_eq!(
         world.rows_sent(),
@@ -286,7 +291,7 @@ fn both_replicas_hold_all_rows_from_before_the_verified_time() {
 }
 
 #[test]
-fn the_rate_limit_bounds_the_records_transferred() {
+fn the_rate_limit_bounds_the_number_of_records_transferred() {
     let mut world = World::new(2, 2);
     for n in 0..3_000 {
         world.put(&[1], &format!("key-{n}"), b"v", version(1_000, 1));
@@ -296,7 +301,7 @@ fn the_rate_limit_bounds_the_records_transferred() {
     repair_all(&mut world);
     world.run_for(Duration::from_secs(5));
     let sent = (0..3_000).filter(|n| !world.node(2).read(&format!("key-{n}")).is_absent()).count();
-    assert!((300..=1_300).contains(&sent), "five seconds at 200 records/s, plus one step: {sent}");
+    assert!((300..=1_300).contains(&sent), "{sent} records were sent in five seconds at 200 records/s");
     world.run_until_idle(MINUTE);
     world.assert_replicas_equal();
 }
@@ -329,7 +334,7 @@ fn an_interrupted_session_repeats_at_most_one_portion() {
     world.down.clear();
     world.run_for(Duration::from_secs(1));
     let (_, remaining_slots) = progress(&world).expect("the session resumes");
-    assert!(remaining_slots < total - done + 4_096, "finished slots are not redone: {remaining_slots}");
+    assert!(remaining_slots < total - done + 4_096, "finished slots were redone: {remaining_slots} remain");
     world.run_until_idle(MINUTE);
     world.assert_replicas_equal();
     assert!(world.rows_sent() < 4_300, "transferred rows are not sent again: {}", world.rows_sent());
@@ -349,7 +354,7 @@ fn recently_verified_slots_are_skipped_after_a_restart() {
 }
 
 #[test]
-fn slots_count_as_verified_only_once_their_times_are_saved() {
+fn a_slot_counts_as_verified_only_once_its_verified_time_is_persisted() {
     let mut world = two_nodes_in_sync(10);
     [1, 2].into_iter().for_each(|id| world.node(id).fail_saves());
     world.run_for(Duration::from_secs(40));
@@ -396,7 +401,7 @@ fn replicas_converge_despite_message_loss() {
 }
 
 #[test]
-fn marked_slots_are_repaired_promptly_and_their_marks_cleared() {
+fn marked_slots_are_repaired_promptly_and_their_marks_are_cleared() {
     let mut world = World::new(3, 3);
     world.run_for(MINUTE);
     let ended = |world: &World| world.nodes.values().map(|node| node.ended_sessions.len()).sum::<usize>();
@@ -406,7 +411,7 @@ fn marked_slots_are_repaired_promptly_and_their_marks_cleared() {
         world.node(node).drop_hint("missed", version(1_030_000, 1));
     }
     world.run_for(Duration::from_secs(20));
-    assert!(!world.node(3).read("missed").is_absent(), "repaired well before the periodic session");
+    assert!(!world.node(3).read("missed").is_absent(), "repair must not wait for the periodic session");
     world.run_for(Duration::from_secs(20));
     world.assert_replicas_equal();
     assert!((1..=3).all(|id| world.node(id).store.marked_slots().unwrap().is_empty()));
@@ -427,7 +432,7 @@ fn marked_slots_are_not_repaired_until_all_replicas_are_up() {
         world.run_for(Duration::from_secs(5));
     }
     let ended: usize = world.nodes.values().map(|node| node.ended_sessions.len()).sum();
-    assert_eq!(ended, before, "marks start no session while a replica is down");
+    assert_eq!(ended, before, "no session may start for a marked slot while one of its replicas is down");
     world.down.clear();
     world.run_for(Duration::from_secs(30));
     world.assert_replicas_equal();
@@ -540,7 +545,7 @@ fn requests_from_a_non_replica_are_rejected_until_the_rings_agree() {
 }
 
 #[test]
-fn without_an_interval_only_requested_slots_are_repaired() {
+fn only_requested_slots_are_repaired_if_the_repair_interval_is_zero() {
     let mut world = two_nodes_in_sync(100);
     let now = world.now;
     [1, 2].into_iter().for_each(|id| world.node(id).core.set_limits(now, Duration::ZERO, 1_000));

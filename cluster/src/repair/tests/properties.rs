@@ -15,12 +15,13 @@ const LOSS_PATTERNS: [fn(u64) -> bool; 5] =
     [|_| false, |n| scramble(n) % 53 == 2, |n| scramble(n) % 91 == 1, |n| n < 4, |n| scramble(n) % 67 == 5];
 
 /// A write: a bit mask of the nodes that store it (bit 0 for node 1, bit 1 for node 2), the number of the
-/// key, the operation, and the timestamp. Operation 0 deletes the key and 1 sets it. Any higher number
-/// increments the key's counter, and is also the ID of the actor that does so.
+/// key, the operation, and the timestamp. Operation 0 deletes the key and 1 sets it. Any higher operation
+/// number increments the key's counter, and also serves as the ID of the actor that makes the increment.
 type Write = (u8, u8, u8, u64);
 
 fn write(world: &mut World, (nodes, key, kind, clock): Write) {
-    // The hash tag puts all keys into three slots, so that the compared ranges contain several keys.
+    // The keys use only three different hash tags, and therefore fall into three slots, so that the compared
+    // ranges contain several keys.
     let key = format!("{{{}}}{key}", key % 3);
     for node in [1, 2].into_iter().filter(|node| nodes >> (node - 1) & 1 == 1) {
         let (base, stamp) = (version(5, 1), version(clock + 1, u64::from(kind)));
@@ -46,7 +47,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(60))]
 
     #[test]
-    fn both_sides_end_with_the_union(
+    fn both_nodes_end_up_with_the_union_of_their_rows(
         writes in prop::collection::vec((1u8..4, 0u8..60, 0u8..4, 0u64..50), 0..200),
         later_writes in prop::collection::vec((1u8..4, 0u8..60, 0u8..4, 50u64..90), 0..20),
         loss_pattern in 0..LOSS_PATTERNS.len(),

@@ -22,16 +22,18 @@ use crate::time::{MonoMicros, UnixMillis};
 const LATENCY_US: u64 = 500;
 /// The simulated duration of one operation on a store ([`RepairWork`]), in microseconds.
 const WORK_US: u64 = 200;
-/// The wall clock when the monotonic clock is 0.
+/// The wall-clock time, in milliseconds, at which the monotonic clock reads 0.
 const WALL_MS: u64 = 1_000_000;
 
 pub(super) struct Node {
     pub(super) store: Store,
     pub(super) core: Repair,
     pub(super) clock: HybridClock,
-    /// Ended sessions that this node initiated.
+    /// The sessions that this node initiated and that have ended, each with its peer, statistics and error.
     pub(super) ended_sessions: Vec<(NodeId, TransferStats, Option<RepairError>)>,
+    /// Number of records that this node has deleted after handing them off to their replicas.
     pub(super) deleted_records: usize,
+    /// The encoded [`VerifiedTimes`] that this node last persisted.
     pub(super) saved: Option<Vec<u8>>,
     should_fail_saves: bool,
 }
@@ -43,6 +45,7 @@ enum Event {
 
 type BeforeWork = Box<dyn FnMut(&BTreeMap<NodeId, Node>, NodeId)>;
 
+/// The test cluster: all nodes, the simulated network and the simulated time.
 pub(super) struct World {
     pub(super) now: MonoMicros,
     pub(super) ring: Arc<Ring>,
@@ -280,7 +283,7 @@ impl World {
         }
     }
 
-    /// The total transfer statistics of all ended sessions.
+    /// The sum of the transfer statistics of all sessions that have ended.
     pub(super) fn stats(&self) -> TransferStats {
         let mut total = TransferStats::default();
         for (_, stats, _) in self.nodes.values().flat_map(|node| &node.ended_sessions) {
@@ -314,7 +317,8 @@ impl World {
         }
     }
 
-    /// The persisted time as of which `node` is in sync with all other replicas of `slot`.
+    /// The time up to which `node` is known to be in sync with all other replicas of `slot`, according to the
+    /// state that the node has persisted.
     pub(super) fn verified(&self, node: u64, slot: Slot) -> Hlc {
         let core = &self.nodes[&NodeId(node)].core;
         core.verified().slot(&self.ring, NodeId(node), slot).unwrap().min_time()
@@ -387,8 +391,8 @@ impl Node {
         self.store.read(KeyRef::new(0, key.as_bytes())).unwrap()
     }
 
-    /// Simulates that a replica has missed a write to `key` and this node has no space for the hint. This
-    /// marks the key's slot for repair.
+    /// Simulates a dropped hint: a replica has missed a write to `key`, and this node has no space for the
+    /// hint. The store then marks the key's slot for repair.
     pub(super) fn drop_hint(&self, key: &str, version: Version) {
         let mut batch = self.store.batch();
         batch.record_dropped_hint(KeyRef::new(0, key.as_bytes()), version);

@@ -1,6 +1,6 @@
 //! Compares VC.SET and VC.DEL with a model that tracks exactly which writes each node and client knows of
-//! (its causal history). A row may reach only some of the replicas at first. Also tests the limits on
-//! siblings.
+//! (its causal history). In that comparison, a row may at first reach only some of the replicas. Other tests
+//! in this file cover individual cases and the limits on siblings.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,8 +24,8 @@ enum Step {
     Put { client: usize, node: usize, read_from: u8, reached: u8, omits_context: bool },
     /// Like `Put`, but for VC.DEL.
     Delete { client: usize, node: usize, read_from: u8, reached: u8 },
-    /// A plain SET or DEL, whose timestamp is behind the clock of `node` by as much as that clock advances in
-    /// `clock_lag` writes.
+    /// A plain SET or DEL (one without a context) on `node`. Its timestamp is backdated, to simulate a slow
+    /// clock: it is roughly the timestamp that `node` would have assigned `clock_lag` writes earlier.
     Plain { node: usize, reached: u8, is_deletion: bool, clock_lag: u64 },
     /// One node merges the record of another.
     Sync { from: usize, to: usize },
@@ -67,8 +67,9 @@ impl History {
         self.0.values().map(|model_write| model_write.base).max().unwrap_or_default()
     }
 
-    /// The causal maxima, which are the values that a read must return. Among the known writes that have the
-    /// newest base, they are those that are not deletions and that no other such write has replaced.
+    /// The causal maxima, which are the values that a read must return. Only the known writes that have the
+    /// newest base are considered. Such a write is a causal maximum if it is not a deletion and none of the
+    /// other considered writes has replaced it.
     fn maxima(&self) -> BTreeSet<u64> {
         let base = self.base();
         let current = || self.0.iter().filter(|(_, model_write)| model_write.base == base);
@@ -294,7 +295,7 @@ fn plain(version: u64, value: &[u8]) -> Record {
 }
 
 #[test]
-fn a_plain_value_outside_the_context_remains_as_a_sibling() {
+fn a_plain_value_that_the_context_does_not_cover_remains_as_a_sibling() {
     let mut key = SingleWriter { record: plain(5, b"plain"), writes: 0 };
     let context = key.context();
     key.put(b"", b"blind");
@@ -304,7 +305,7 @@ fn a_plain_value_outside_the_context_remains_as_a_sibling() {
 }
 
 #[test]
-fn a_context_from_before_a_plain_set_does_not_cover_its_value() {
+fn a_context_from_before_a_plain_set_does_not_cover_the_newly_set_value() {
     let mut key = SingleWriter::default();
     key.put(b"", b"first");
     let context = key.context();
@@ -316,7 +317,7 @@ fn a_context_from_before_a_plain_set_does_not_cover_its_value() {
 }
 
 #[test]
-fn an_rmw_without_a_context_reads_the_newest_sibling_and_replaces_all() {
+fn an_rmw_without_a_context_reads_the_newest_sibling_and_replaces_all_siblings() {
     let mut key = SingleWriter::default();
     key.put(b"", b"1");
     key.put(b"", b"40");
@@ -333,7 +334,7 @@ fn an_rmw_without_a_context_reads_the_newest_sibling_and_replaces_all() {
 }
 
 #[test]
-fn a_deletion_counts_removed_values_and_writes_only_if_its_context_covers_any() {
+fn a_deletion_counts_the_removed_values_and_writes_no_row_if_there_are_none() {
     let mut key = SingleWriter { record: plain(5, b"plain"), writes: 0 };
     assert_eq!(key.run(&Rmw::DeleteSiblings { context: b"" }, 1).reply, RmwReply::Integer(0));
     assert_eq!(key.writes, 0);
@@ -366,7 +367,7 @@ fn expired_siblings_are_hidden_and_removed_by_the_next_write() {
     assert_eq!(remaining, [&b"stays"[..], b"new"]);
     let context = key.context();
     key.run(&Rmw::SetSibling { context: &context, value: b"late", expiry: Some(NOW) }, 1);
-    assert!(key.values().is_empty(), "an expiry in the past deletes the values in the context");
+    assert!(key.values().is_empty(), "an expiry in the past deletes the values that the context covers");
 }
 
 #[test]
@@ -439,7 +440,7 @@ fn metadata_bytes(key: &SingleWriter) -> [usize; 3] {
 
 /// Checks the table of metadata sizes in `docs/siblings.md`.
 #[test]
-fn metadata_at_1_5_and_20_actors_is_what_the_documentation_says() {
+fn metadata_sizes_for_one_five_and_twenty_actors_match_the_documentation() {
     for (actors, merged, concurrent) in [
         (1, [40, 76, 62], [40, 76, 62]),
         (5, [104, 140, 147], [120, 156, 147]),

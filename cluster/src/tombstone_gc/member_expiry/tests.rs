@@ -18,7 +18,7 @@ struct World {
     nodes: BTreeMap<NodeId, DowntimeTracker>,
     saved: BTreeMap<NodeId, Vec<u8>>,
     down: BTreeSet<NodeId>,
-    /// Nodes that have rejoined empty and are not repaired yet.
+    /// Nodes that have rejoined with an empty store, and that anti-entropy has not repaired yet.
     empty: BTreeSet<NodeId>,
     expired_members: BTreeSet<NodeId>,
     incarnations: BTreeMap<NodeId, u64>,
@@ -146,7 +146,7 @@ fn a_full_cluster_shutdown_does_not_count_as_downtime() {
 }
 
 #[test]
-fn time_in_which_the_observer_was_frozen_does_not_count() {
+fn no_downtime_accrues_while_the_observer_is_frozen() {
     let mut world = World::new(3, 3);
     world.stop(3);
     world.run_for(STEP * 2);
@@ -156,7 +156,7 @@ fn time_in_which_the_observer_was_frozen_does_not_count() {
 }
 
 #[test]
-fn no_member_expires_without_a_majority() {
+fn no_member_expires_unless_a_majority_is_up() {
     for (nodes, down) in [(5, vec![1, 2, 3]), (4, vec![1, 2]), (2, vec![1])] {
         let mut world = World::new(nodes, 3);
         down.into_iter().for_each(|id| world.stop(id));
@@ -172,7 +172,7 @@ fn no_member_expires_while_another_is_also_down() {
     world.run_for(GRACE / 2);
     world.stop(5);
     world.run_for(3 * GRACE);
-    assert!(world.expired_members().is_empty(), "nodes 4 and 5 share slots, which must not lose both");
+    assert!(world.expired_members().is_empty(), "a slot on nodes 4 and 5 must not lose both replicas");
     world.start(5);
     world.run_for(STEP);
     assert!(world.expired_members().is_empty(), "node 5 has not seen node 4 down for long enough");
@@ -186,7 +186,7 @@ fn a_second_replica_expires_only_after_the_first_is_repaired() {
     world.stop(4);
     world.run_for(GRACE + 2 * STEP);
     assert_eq!(world.expired_members(), [4]);
-    // Node 4 returns empty, and another node goes down before node 4 is repaired.
+    // Node 4 returns with an empty store, and another node goes down before node 4 is repaired.
     world.start(4);
     world.expired_members.clear();
     world.empty.insert(NodeId(4));

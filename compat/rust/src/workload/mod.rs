@@ -23,20 +23,20 @@ macro_rules! call {
 }
 use call;
 
-/// Runs the job's cases with the given type of adapter. Opens a new connection for each case, and prints each
-/// result as one line.
-pub async fn run<F: Adapter>(job: &Job) {
+/// Runs the test cases listed in `job`, with the client that the adapter `A` wraps. Opens a new connection
+/// for each case, and prints each result as one line.
+pub async fn run<A: Adapter>(job: &Job) {
     for case in &job.cases {
         let started = Instant::now();
         let limit = Duration::from_secs(CASE_SECONDS);
-        let result = tokio::time::timeout(limit, run_case::<F>(job, case)).await;
+        let result = tokio::time::timeout(limit, run_case::<A>(job, case)).await;
         let result = result.unwrap_or_else(|_| Err(format!("the case took more than {CASE_SECONDS} s")));
         job.report(case, result, started.elapsed());
     }
 }
 
-async fn run_case<F: Adapter>(job: &Job, case: &str) -> CaseResult {
-    let mut c = F::open(job, &job.entry, 0).await?;
+async fn run_case<A: Adapter>(job: &Job, case: &str) -> CaseResult {
+    let mut c = A::open(job, &job.entry, 0).await?;
     let result = match case {
         "connect" => wire::connect(&mut c, job).await,
         "set" => values::set(&mut c, job).await,
@@ -57,7 +57,7 @@ async fn run_case<F: Adapter>(job: &Job, case: &str) -> CaseResult {
         "unknown" => wire::unknown(&mut c).await,
         "reconnect" => wire::reconnect(&mut c, job).await,
         "databases" => wire::databases(&mut c, job).await,
-        "nodes" => wire::nodes::<F>(job).await,
+        "nodes" => wire::nodes::<A>(job).await,
         other => Err(format!("no such case: {other}")),
     };
     c.close().await;
@@ -70,7 +70,7 @@ fn expect_eq(reply: ReplyResult, expected: impl Into<Expected>, label: &str) -> 
     if reply == expected {
         return Ok(());
     }
-    Err(format!("{label}: expected {}, got {}", short(&expected), short(&reply)))
+    Err(format!("{label}: expected {}, got {}", abbreviate(&expected), abbreviate(&reply)))
 }
 
 /// Fails unless the reply is an integer in `low..=high`.
@@ -121,7 +121,8 @@ impl From<Reply> for Expected {
     }
 }
 
-fn short(reply: &Reply) -> String {
+/// Formats a reply for an error message, and abbreviates it if it is long.
+fn abbreviate(reply: &Reply) -> String {
     match reply {
         Reply::Text(bytes) if bytes.len() > 100 => format!("{} bytes", bytes.len()),
         Reply::Text(bytes) => format!("{:?}", String::from_utf8_lossy(bytes)),
@@ -129,7 +130,7 @@ fn short(reply: &Reply) -> String {
     }
 }
 
-/// Seconds since 1970.
+/// Returns the current time in seconds since the Unix epoch.
 fn unix_seconds() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).expect("the system clock is before 1970");
     i64::try_from(since.as_secs()).expect("the Unix time overflows i64")

@@ -17,7 +17,7 @@ fn with_condition(condition: Condition) -> SetOptions {
 }
 
 /// Every option of SET has its documented effect, alone and in combination with other options.
-pub(super) async fn set<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
+pub(super) async fn set<A: Adapter>(c: &mut A, job: &Job) -> CaseResult {
     let name = job.key("set", "k");
     let key = name.as_bytes();
     let at = unix_seconds() + 200;
@@ -36,8 +36,8 @@ pub(super) async fn set<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
     expect_eq(call!(c, "PEXPIRETIME", key), at * 1000 + 7, "PEXPIRETIME")?;
     expect_eq(c.set(key, b"6", with_expiry(Expiry::Keep)).await, "OK", "SET KEEPTTL")?;
     expect_eq(call!(c, "PEXPIRETIME", key), at * 1000 + 7, "PEXPIRETIME after KEEPTTL")?;
-    expect_eq(c.set(key, b"7", with_condition(Condition::Nx)).await, Reply::Nil, "SET NX of a present key")?;
-    expect_eq(c.set(key, b"8", with_condition(Condition::Xx)).await, "OK", "SET XX of a present key")?;
+    expect_eq(c.set(key, b"7", with_condition(Condition::Nx)).await, Reply::Nil, "SET NX, key exists")?;
+    expect_eq(c.set(key, b"8", with_condition(Condition::Xx)).await, "OK", "SET XX, key exists")?;
     expect_eq(call!(c, "TTL", key), -1, "TTL after a plain SET")?;
     expect_eq(c.set(key, b"9", get).await, "8", "SET GET")?;
     expect_eq(
@@ -49,8 +49,8 @@ pub(super) async fn set<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
     expect_eq(c.set(key, b"11", all).await, "9", "SET PX XX GET")?;
     expect_range(call!(c, "PTTL", key), 48_000, 50_000, "PTTL after PX XX GET")?;
     expect_eq(c.del(std::slice::from_ref(&name)).await, 1, "DEL")?;
-    expect_eq(c.set(key, b"12", with_condition(Condition::Xx)).await, Reply::Nil, "SET XX of a missing key")?;
-    expect_eq(c.set(key, b"13", get).await, Reply::Nil, "SET GET of a missing key")?;
+    expect_eq(c.set(key, b"12", with_condition(Condition::Xx)).await, Reply::Nil, "SET XX, key is missing")?;
+    expect_eq(c.set(key, b"13", get).await, Reply::Nil, "SET GET, key is missing")?;
     expect_eq(c.del(std::slice::from_ref(&name)).await, 1, "DEL")?;
     let fresh = SetOptions { expiry: Some(Expiry::Ex(10)), ..with_condition(Condition::Nx) };
     expect_eq(c.set(key, b"14", fresh).await, "OK", "SET EX NX")?;
@@ -59,7 +59,7 @@ pub(super) async fn set<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
 }
 
 /// Tests the string commands other than SET, and the generic commands TYPE, RENAME and COPY.
-pub(super) async fn strings<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
+pub(super) async fn strings<A: Adapter>(c: &mut A, job: &Job) -> CaseResult {
     let (key, other) = (job.key("strings", "k"), job.key("strings", "other"));
     expect_eq(call!(c, "SETNX", key, "Hello"), 1, "SETNX")?;
     expect_eq(call!(c, "APPEND", key, " World"), 11, "APPEND")?;
@@ -87,7 +87,7 @@ pub(super) async fn strings<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
 }
 
 /// Keys and values may contain every byte value.
-pub(super) async fn binary<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
+pub(super) async fn binary<A: Adapter>(c: &mut A, job: &Job) -> CaseResult {
     let all_bytes: Vec<u8> = (0..=255).chain(*b"\r\n$5\r\n\0").collect();
     let key = [job.key("binary", "").into_bytes(), all_bytes.clone()].concat();
     expect_eq(c.set(&key, &all_bytes, PLAIN).await, "OK", "SET")?;
@@ -97,7 +97,7 @@ pub(super) async fn binary<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
 }
 
 /// An empty string is distinct from a missing key, which reads as nil.
-pub(super) async fn empty<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
+pub(super) async fn empty<A: Adapter>(c: &mut A, job: &Job) -> CaseResult {
     let key = job.key("empty", "");
     expect_eq(c.get(key.as_bytes()).await, Reply::Nil, "GET of a missing key")?;
     expect_eq(c.set(key.as_bytes(), b"", PLAIN).await, "OK", "SET")?;
@@ -108,7 +108,7 @@ pub(super) async fn empty<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
 }
 
 /// Keys and values may contain non-ASCII text.
-pub(super) async fn unicode<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
+pub(super) async fn unicode<A: Adapter>(c: &mut A, job: &Job) -> CaseResult {
     for name in ["ключ", "鍵", "🔑 clé", "a\u{301}"] {
         let key = job.key("unicode", name);
         expect_eq(c.set(key.as_bytes(), name.as_bytes(), PLAIN).await, "OK", "SET")?;
@@ -119,7 +119,7 @@ pub(super) async fn unicode<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
 }
 
 /// A value of `size` bytes is read back unchanged.
-pub(super) async fn big_value<F: Adapter>(c: &mut F, key: &str, size: usize) -> CaseResult {
+pub(super) async fn big_value<A: Adapter>(c: &mut A, key: &str, size: usize) -> CaseResult {
     let period: Vec<u8> = (0..65_537_u32).map(|i| (i * 7 + (i >> 8) * 13).to_le_bytes()[0]).collect();
     let mut value = period.repeat(size / period.len() + 1);
     value.truncate(size);
@@ -130,7 +130,7 @@ pub(super) async fn big_value<F: Adapter>(c: &mut F, key: &str, size: usize) -> 
 }
 
 /// Tests INCR and its variants, an overflow, and a pipeline of 500 INCR commands.
-pub(super) async fn counters<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
+pub(super) async fn counters<A: Adapter>(c: &mut A, job: &Job) -> CaseResult {
     let key = job.key("counters", "");
     expect_eq(c.incr(&key).await, 1, "INCR")?;
     expect_eq(call!(c, "INCRBY", key, "41"), 42, "INCRBY")?;

@@ -12,7 +12,7 @@ use super::{CaseResult, call, ensure, expect_eq, expect_error, expect_range};
 const PLAIN: SetOptions = SetOptions { expiry: None, condition: None, get: false };
 
 /// A new connection can run PING, ECHO, INFO and CLIENT SETNAME, and can write keys in many slots.
-pub(super) async fn connect<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
+pub(super) async fn connect<A: Adapter>(c: &mut A, job: &Job) -> CaseResult {
     expect_eq(c.call_entry(&["PING"]).await, "PONG", "PING")?;
     expect_eq(c.call_entry(&["ECHO", "a\r\nb ✓"]).await, "a\r\nb ✓", "ECHO")?;
     let Reply::Text(info) = c.call_entry(&["INFO"]).await? else { return Err("INFO is not text".to_owned()) };
@@ -30,24 +30,25 @@ pub(super) async fn connect<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
     Ok(())
 }
 
-/// A pipeline of `job.many` commands gets its replies in order. A failing command does not affect the others.
-pub(super) async fn pipeline<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
+/// A pipeline of `job.many` commands gets its replies in order. A command that fails does not affect the
+/// other commands in its pipeline.
+pub(super) async fn pipeline<A: Adapter>(c: &mut A, job: &Job) -> CaseResult {
     let name = |i: usize| {
-        if F::PIPELINE_NEEDS_ONE_SLOT { job.key("pipeline", i) } else { job.spread("pipeline", i) }
+        if A::PIPELINE_NEEDS_ONE_SLOT { job.key("pipeline", i) } else { job.spread("pipeline", i) }
     };
     let args = |args: &[&str]| args.iter().map(|&arg| arg.to_owned()).collect::<Vec<_>>();
     let half = job.many / 2;
     let both = (0..half).flat_map(|i| [args(&["SET", &name(i), &i.to_string()]), args(&["GET", &name(i)])]);
     let replies = c.pipeline(both.collect()).await?;
-    ensure(replies.len() == 2 * half, format!("{} replies", replies.len()))?;
+    ensure(replies.len() == 2 * half, format!("wrong number of replies: {}", replies.len()))?;
     for (i, reply) in replies.into_iter().enumerate() {
         let expected = if i % 2 == 0 { "OK".to_owned() } else { (i / 2).to_string() };
-        expect_eq(reply, expected.as_str(), "a reply of the pipeline")?;
+        expect_eq(reply, expected.as_str(), "a reply in the pipeline")?;
     }
     let key = job.key("pipeline", "mixed");
     let commands: [&[&str]; 4] = [&["SET", &key, "text"], &["INCR", &key], &["GET", &key], &["DEL", &key]];
     let replies = c.pipeline(commands.iter().map(|each| args(each)).collect()).await;
-    if F::PIPELINE_REPORTS_EACH_ERROR {
+    if A::PIPELINE_REPORTS_EACH_ERROR {
         let Ok([set, incr, get, del]) = <[ReplyResult; 4]>::try_from(replies?) else {
             return Err("expected four replies".to_owned());
         };
@@ -66,7 +67,7 @@ pub(super) async fn pipeline<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
 }
 
 /// Error messages match Redis's, and the connection remains usable after each error.
-pub(super) async fn errors<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
+pub(super) async fn errors<A: Adapter>(c: &mut A, job: &Job) -> CaseResult {
     let (key, none) = (job.key("errors", ""), job.key("errors", "none"));
     expect_eq(c.set(key.as_bytes(), b"text", PLAIN).await, "OK", "SET")?;
     expect_error(c.incr(&key).await, "value is not an integer or out of range")?;
@@ -81,7 +82,7 @@ pub(super) async fn errors<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
 }
 
 /// An unknown command gets an error reply, and the connection stays open.
-pub(super) async fn unknown<F: Adapter>(c: &mut F) -> CaseResult {
+pub(super) async fn unknown<A: Adapter>(c: &mut A) -> CaseResult {
     let before = c.call_entry(&["CLIENT", "ID"]).await?;
     expect_error(c.call_entry(&["FOO.BAR", "x"]).await, "unknown command")?;
     expect_error(c.call_entry(&["CLIENT", "NOSUCH"]).await, "unknown subcommand")?;
@@ -90,9 +91,9 @@ pub(super) async fn unknown<F: Adapter>(c: &mut F) -> CaseResult {
 
 /// After CLIENT KILL has closed the client's own connection, the client reconnects and can run commands
 /// again.
-pub(super) async fn reconnect<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
+pub(super) async fn reconnect<A: Adapter>(c: &mut A, job: &Job) -> CaseResult {
     let Reply::Int(before) = c.call_entry(&["CLIENT", "ID"]).await? else {
-        return Err("no CLIENT ID".to_owned());
+        return Err("the reply to CLIENT ID is not an integer".to_owned());
     };
     let kill = c.call_entry(&["CLIENT", "KILL", "ID", &before.to_string(), "SKIPME", "no"]).await;
     expect_eq(kill, 1, "CLIENT KILL")?;
@@ -115,9 +116,9 @@ pub(super) async fn reconnect<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
 
 /// Each database has its own keys, and FLUSHDB empties only one database. FLUSHDB is tested only if
 /// `job.flush` allows it.
-pub(super) async fn databases<F: Adapter>(db0: &mut F, job: &Job) -> CaseResult {
+pub(super) async fn databases<A: Adapter>(db0: &mut A, job: &Job) -> CaseResult {
     let key = job.key("databases", "");
-    let mut db9 = F::open(job, &job.entry, 9).await?;
+    let mut db9 = A::open(job, &job.entry, 9).await?;
     expect_eq(db0.set(key.as_bytes(), b"0", PLAIN).await, "OK", "SET in database 0")?;
     expect_eq(db9.get(key.as_bytes()).await, Reply::Nil, "GET in database 9")?;
     expect_eq(db9.set(key.as_bytes(), b"9", PLAIN).await, "OK", "SET in database 9")?;
@@ -134,10 +135,10 @@ pub(super) async fn databases<F: Adapter>(db0: &mut F, job: &Job) -> CaseResult 
 }
 
 /// A write or deletion that one node has acknowledged is visible through every node.
-pub(super) async fn nodes<F: Adapter>(job: &Job) -> CaseResult {
+pub(super) async fn nodes<A: Adapter>(job: &Job) -> CaseResult {
     let mut clients = Vec::new();
     for address in &job.nodes {
-        clients.push(F::open(job, address, 0).await?);
+        clients.push(A::open(job, address, 0).await?);
     }
     for writer in 0..clients.len() {
         let key = job.spread("nodes", writer);

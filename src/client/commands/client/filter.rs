@@ -85,6 +85,7 @@ pub struct KillFilter {
     pub user: Option<Vec<u8>>,
     address: Option<Vec<u8>>,
     local_address: Option<Vec<u8>>,
+    /// `SKIPME`: whether to leave the connection that sent the command open.
     skip_me: bool,
 }
 
@@ -111,6 +112,7 @@ impl KillFilter {
         Ok(filter)
     }
 
+    /// Adds the condition given by `option` and its `value` to the filter.
     fn option(&mut self, option: &[u8], value: &[u8]) -> Result<(), CommandError> {
         match () {
             () if is(option, "ID") => {

@@ -17,8 +17,8 @@ pub fn render(entry: &ClientEntry, settings: &SessionSettings, command: &str, no
     line
 }
 
-/// Appends the line that describes the connection `entry` to `out`, without a line break. Fields that apply
-/// only to Redis are 0.
+/// Appends the line that describes the connection `entry` to `out`, without a line break. Fields that
+/// describe Redis internals with no counterpart in Gyre are 0.
 pub fn write(
     out: &mut Vec<u8>,
     entry: &ClientEntry,
@@ -60,9 +60,10 @@ pub fn write(
         .and_then(|()| out.write_all(&settings.library_version));
 }
 
-/// The letters of `flags=`: `O` monitor, `P` subscriber, `x` in `MULTI`, `b` blocked, `r` read-only, `e`
-/// no-evict, `T` no-touch, `t` tracking, `B` broadcast tracking, `R` the tracking redirect target has
-/// disconnected, `N` none of these.
+/// The value of the `flags` field, which has one letter for each state that the connection is in: `O`
+/// (monitor), `P` (subscriber), `x` (in `MULTI`), `b` (blocked), `r` (read-only), `e` (no-evict), `T`
+/// (no-touch), `t` (tracking), `B` (tracking in broadcast mode) and `R` (the client to which invalidations
+/// are redirected has disconnected). The value is `N` if no other letter applies.
 fn flags(settings: &SessionSettings, entry: &ClientEntry) -> String {
     let letters = [
         (settings.monitor_id.is_some(), 'O'),

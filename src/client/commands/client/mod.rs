@@ -123,8 +123,8 @@ pub fn kill(
     }
 }
 
-/// Closes the connection `entry`. If it is the connection that sent `CLIENT KILL`, it is closed after the
-/// reply has been sent. Any other connection is closed immediately.
+/// Closes the connection `entry`. The connection that sent `CLIENT KILL`, to which `settings` belong, is
+/// closed only after its reply has been sent. Any other connection is closed immediately.
 fn close_connection(settings: &mut SessionSettings, entry: &ClientEntry) {
     if entry.id == settings.id {
         settings.close_after_reply = true;
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn the_old_form_of_kill_takes_an_address_and_can_close_the_caller() {
+    fn the_old_form_of_kill_takes_an_address_and_can_close_the_calling_connection() {
         let clients = registry_with(3);
         let mut client_settings = SessionSettings { id: 2, ..settings() };
         assert_eq!(
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn skip_does_not_switch_replies_on_again() {
+    fn client_reply_skip_has_no_effect_while_replies_are_off() {
         let mut settings = settings();
         for (line, mode) in [
             ("CLIENT REPLY SKIP", ReplyMode::SkipNext),

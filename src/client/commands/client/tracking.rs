@@ -14,7 +14,8 @@ use crate::client::tracking::{ClientTracking, Redirect, TrackingMode};
 
 const PREFIX_NEEDS_BCAST: CommandError =
     CommandError::text("ERR PREFIX option requires BCAST mode to be enabled");
-const NOT_WITH_BCAST: CommandError = CommandError::text("ERR OPTIN and OPTOUT are not compatible with BCAST");
+const OPTIN_OR_OPTOUT_WITH_BCAST: CommandError =
+    CommandError::text("ERR OPTIN and OPTOUT are not compatible with BCAST");
 const BCAST_SWITCH: CommandError = CommandError::text(
     "ERR You can't switch BCAST mode on/off before disabling tracking for this client, and then re-enabling it with a \
      different mode.",
@@ -26,7 +27,8 @@ const TOO_MANY_PREFIXES: CommandError = CommandError::text("ERR A client can tra
 /// The limit on the total length of a client's prefixes.
 const PREFIX_BYTES_MAX: usize = 64 << 10;
 const PREFIXES_TOO_LONG: CommandError =
-    CommandError::text("ERR The prefixes of a client can have at most 64 KiB in total");
+    CommandError::text("ERR The prefixes of a client can be at most 64 KiB long in total");
+/// The text is copied from Redis, including the missing "to".
 const NO_SUCH_REDIRECT_TARGET: CommandError =
     CommandError::text("ERR The client ID you want redirect to does not exist");
 const TWO_REDIRECTS: CommandError =
@@ -39,9 +41,9 @@ const MODE_SWITCH: CommandError = CommandError::text(
 const CACHING_NEEDS_OPTIN_OR_OPTOUT: CommandError = CommandError::text(
     "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled",
 );
-const ONLY_OPTIN: CommandError =
+const CACHING_YES_NEEDS_OPTIN: CommandError =
     CommandError::text("ERR CLIENT CACHING YES is only valid when tracking is enabled in OPTIN mode.");
-const ONLY_OPTOUT: CommandError =
+const CACHING_NO_NEEDS_OPTOUT: CommandError =
     CommandError::text("ERR CLIENT CACHING NO is only valid when tracking is enabled in OPTOUT mode.");
 
 /// How often `CLIENT TRACKING` checks whether this node is receiving reports of changed keys from its peers.
@@ -50,8 +52,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// `CLIENT TRACKING ON|OFF [REDIRECT client-id] [PREFIX prefix]… [BCAST] [OPTIN] [OPTOUT] [NOLOOP]`.
 ///
 /// A client may cache what it reads only while the other nodes report changed keys to this node. So
-/// `CLIENT TRACKING ON` delays its reply until those reports are arriving, but for at most
-/// `tracking-staleness-ms`, which is normally enough for the other nodes to respond.
+/// `CLIENT TRACKING ON` delays its reply until those reports have started to arrive, or until
+/// `tracking-staleness-ms` has passed. That time is normally long enough for the other nodes to respond.
 pub async fn tracking(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let options = TrackingOptions::parse(args.from(2))?;
     let is_on = options.is_on;
@@ -72,9 +74,9 @@ pub async fn tracking(cx: &CommandContext, args: &Arguments) -> CommandResult {
         cx.shared().tracking_table.lock().set_prefixes(cx.handle(), prefixes);
         let session = &mut *connection.session.borrow_mut();
         if let Some(tracking) = session.settings.tracking.as_mut().filter(|_| cx.transaction().is_some()) {
-            // Tracking was enabled within an `EXEC`, so the reply of that `EXEC` is the first that the client
-            // may cache. No other command of a connection starts while an `EXEC` runs, so the `EXEC` has the
-            // most recent sequence number.
+            // Tracking was enabled within an `EXEC`, so the reply of that `EXEC` is the first reply that the
+            // client may cache. No other command of a connection starts while an `EXEC` runs, so the `EXEC`
+            // has the most recent sequence number.
             tracking.last_cached_sequence = Some(session.pipeline.next_sequence().wrapping_sub(1));
         }
     }
@@ -143,14 +145,16 @@ impl TrackingOptions {
 
     /// Validates the new prefixes, and merges them with the prefixes in `before`, the client's previous
     /// tracking state. `BCAST` without a prefix adds the empty prefix, which matches every key. So a client
-    /// is in broadcast mode exactly if it has prefixes.
+    /// is in broadcast mode if and only if it has at least one prefix.
     fn prefixes(&self, before: Option<&ClientTracking>) -> Result<Vec<Vec<u8>>, CommandError> {
         let existing = before.map_or(&[][..], |tracking| &tracking.prefixes);
         match () {
             () if !self.is_on => return Ok(Vec::new()),
             () if !self.is_broadcast && !self.prefixes.is_empty() => return Err(PREFIX_NEEDS_BCAST),
             () if before.is_some() && existing.is_empty() == self.is_broadcast => return Err(BCAST_SWITCH),
-            () if self.is_broadcast && self.mode != TrackingMode::All => return Err(NOT_WITH_BCAST),
+            () if self.is_broadcast && self.mode != TrackingMode::All => {
+                return Err(OPTIN_OR_OPTOUT_WITH_BCAST);
+            }
             () if existing.len() + self.prefixes.len() > PREFIXES_MAX => return Err(TOO_MANY_PREFIXES),
             () if existing.iter().chain(&self.prefixes).map(Vec::len).sum::<usize>() > PREFIX_BYTES_MAX => {
                 return Err(PREFIXES_TOO_LONG);
@@ -176,8 +180,8 @@ impl TrackingOptions {
         Ok(all)
     }
 
-    /// Turns tracking on or off in `settings`. A tracking connection holds a clone of `trackers`, whose
-    /// reference count tells the node whether any client uses tracking.
+    /// Turns tracking on or off in `settings`. Every connection that has tracking on holds a clone of the
+    /// `Arc` `trackers`, so the reference count tells the node whether any client uses tracking.
     fn apply(
         self,
         settings: &mut SessionSettings,
@@ -218,8 +222,8 @@ pub fn caching(settings: &mut SessionSettings, args: Args<'_>) -> CommandResult 
         .ok_or(CACHING_NEEDS_OPTIN_OR_OPTOUT)?;
     let is_cached = parse_switch(args.arg(2), "yes", "no")?;
     match tracking.mode {
-        TrackingMode::OptOut if is_cached => Err(ONLY_OPTIN),
-        TrackingMode::OptIn if !is_cached => Err(ONLY_OPTOUT),
+        TrackingMode::OptOut if is_cached => Err(CACHING_YES_NEEDS_OPTIN),
+        TrackingMode::OptIn if !is_cached => Err(CACHING_NO_NEEDS_OPTOUT),
         _ => {
             tracking.caching_override = Some(is_cached);
             Ok(Reply::Ok)
@@ -327,13 +331,13 @@ mod tests {
         };
         assert_eq!(cache(&mut settings, "yes"), Err(CACHING_NEEDS_OPTIN_OR_OPTOUT));
         track(&mut settings, "ON OPTIN").unwrap();
-        assert_eq!(cache(&mut settings, "no"), Err(ONLY_OPTOUT));
+        assert_eq!(cache(&mut settings, "no"), Err(CACHING_NO_NEEDS_OPTOUT));
         assert_eq!(cache(&mut settings, "YES"), Ok(Reply::Ok));
         let tracking = settings.tracking.as_mut().unwrap();
         assert_eq!([tracking.take_caching_decision(), tracking.take_caching_decision()], [true, false]);
         track(&mut settings, "OFF").unwrap();
         track(&mut settings, "ON OPTOUT").unwrap();
-        assert_eq!(cache(&mut settings, "yes"), Err(ONLY_OPTIN));
+        assert_eq!(cache(&mut settings, "yes"), Err(CACHING_YES_NEEDS_OPTIN));
         assert_eq!(cache(&mut settings, "NO"), Ok(Reply::Ok));
         let tracking = settings.tracking.as_mut().unwrap();
         assert_eq!([tracking.take_caching_decision(), tracking.take_caching_decision()], [false, true]);

@@ -1,5 +1,5 @@
 //! The `CLUSTER` subcommands, which describe the cluster to Redis Cluster clients. Every node appears as a
-//! master, no slot appears to migrate, and no node ever replies with `MOVED`.
+//! master, no slot is ever shown as migrating, and no node ever replies with `MOVED`.
 
 pub mod render;
 pub mod view;
@@ -52,8 +52,8 @@ pub fn keyslot(args: Args<'_>) -> Reply {
     Reply::Integer(slot_of(args.arg(2)).into())
 }
 
-/// `CLUSTER LINKS`: returns one entry for each live peer. The entry summarizes the links of all workers to
-/// that peer.
+/// `CLUSTER LINKS`: returns one entry for each live peer. Each worker of this node has its own link to the
+/// peer, and the entry summarizes all of those links.
 pub fn links(cx: &ImmediateContext<'_>) -> Reply {
     let link = |(id, queued): (NodeId, usize)| {
         Reply::map([
@@ -79,8 +79,8 @@ pub fn count_failure_reports(cx: &ImmediateContext<'_>, args: Args<'_>) -> Comma
     Ok(Reply::Integer(i64::from(!node.is_up)))
 }
 
-/// `CLUSTER REPLICAS id`: always empty, because Gyre has no replicas in Redis's sense: no node mirrors
-/// another node.
+/// `CLUSTER REPLICAS id`: always empty, because Gyre has no replicas in Redis's sense, that is, nodes that
+/// mirror another node.
 pub fn replicas(cx: &ImmediateContext<'_>, args: Args<'_>) -> CommandResult {
     find_node(&view(cx), args.arg(2))?;
     Ok(Reply::Array(Vec::new()))
@@ -106,8 +106,8 @@ struct ViewCacheKey {
     uses_tls: bool,
 }
 
-/// A cached view. It keeps its ring and topology alive, so that no newer ring or topology can be allocated at
-/// the addresses in `cache_key` and be mistaken for the old one.
+/// A cached view. `_pinned` keeps alive the ring and the topology from which the view was built. Otherwise a
+/// newer ring or topology could be allocated at an address in `cache_key`, and be mistaken for the old one.
 struct CachedView {
     cache_key: ViewCacheKey,
     _pinned: (Arc<Ring>, Arc<Option<Topology>>),
@@ -139,8 +139,8 @@ pub fn view(cx: &ImmediateContext<'_>) -> Rc<AdvertisedCluster> {
             advertised_nodes(&members, &cache_key)
         };
         let view = Rc::new(AdvertisedCluster::build(nodes, cx.node.id, &ring, epoch));
-        // Before bootstrap, the view contains the address that this particular client connected to, so it is
-        // not cached.
+        // Before bootstrap, the view contains the address that this particular client connected to, so the
+        // view is not cached.
         *latest = topology.is_some().then(|| {
             let pinned = (Arc::clone(&ring), Arc::clone(&topology));
             CachedView { cache_key, _pinned: pinned, view: Rc::clone(&view) }
@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_known_by_its_id_only() {
+    fn find_node_accepts_only_the_id_of_a_member() {
         let (view, _) = view::tests::view(3, &[]);
         let id = NodeId(2).to_string();
         assert_eq!(find_node(&view, id.as_bytes()).unwrap().id, NodeId(2));

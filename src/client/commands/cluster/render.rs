@@ -13,8 +13,9 @@ pub fn nodes(view: &AdvertisedCluster) -> Reply {
     Reply::verbatim(lines.concat())
 }
 
-/// The line of one node: `id host:port@peer-port flags master ping pong epoch link slots…`. The ping and pong
-/// times are 0, because Gyre does not use Redis's cluster bus.
+/// The line of `CLUSTER NODES` that describes one node:
+/// `id host:port@peer-port flags master ping pong epoch link slots…`. The ping and pong times are 0, because
+/// Gyre does not use Redis's cluster bus.
 fn node_line(view: &AdvertisedCluster, node: &AdvertisedNode) -> String {
     let AdvertisedNode { id, host, port, peer_port, .. } = node;
     let (flags, link) = match (*id == view.myself, node.is_up) {
@@ -78,9 +79,9 @@ fn shard_node(node: &AdvertisedNode) -> Reply {
 }
 
 /// `CLUSTER INFO`. A slot counts as `ok` if a majority of its replicas is up, as `pfail` if only a minority
-/// is up (it can still be served at ONE), and as `fail` if none is up. The state is `fail` if some slot has
-/// no live majority, or if `is_ready` is false. A node is ready once it has compared its clock with its
-/// peers' clocks and loaded the ACL users.
+/// is up (the slot can still be served at level ONE), and as `fail` if none is up. `cluster_state` is `fail`
+/// if any slot is not `ok`, or if `is_ready` is false. A node is ready once it has compared its clock with
+/// its peers' clocks and loaded the ACL users.
 pub fn info(view: &AdvertisedCluster, is_ready: bool) -> Reply {
     let health = view.health;
     let serving = view.nodes.iter().filter(|node| !node.ranges.is_empty()).count();
@@ -136,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_lists_one_node_per_range() {
+    fn cluster_slots_lists_one_node_per_range() {
         let (view, _) = view(3, &[2, 3]);
         assert_eq!(
             slots(&view),
@@ -154,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn shards_report_which_nodes_are_online() {
+    fn cluster_shards_reports_which_nodes_are_online() {
         let (view, _) = view(3, &[3]);
         let Reply::Array(shards) = shards(&view) else { panic!("expected an array") };
         let health: Vec<String> = shards
@@ -166,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn info_counts_slots_by_how_well_they_are_served() {
+    fn cluster_info_reports_ok_only_if_every_slot_has_a_quorum_and_the_node_is_ready() {
         let (healthy, _) = view(3, &[2]);
         let lines = text(&info(&healthy, true));
         for line in [

@@ -2,7 +2,8 @@
 //!
 //! Any node can coordinate any key, so the assignment only affects how many hops a request takes. A slot is
 //! assigned to the first live node of its preference list or, if there is none, to the next live node on the
-//! ring. Each slot therefore appears exactly once, which Jedis requires, and never on a node that is down.
+//! ring. Each slot therefore appears exactly once, as the Java client Jedis requires, and is never assigned
+//! to a node that is down.
 
 use gyre_cluster::node::NodeId;
 use gyre_cluster::ring::{Coverage, Ring};
@@ -42,15 +43,16 @@ pub struct AdvertisedCluster {
     pub myself: NodeId,
     /// All slot ranges in ascending order; empty before bootstrap.
     pub ranges: Vec<AdvertisedRange>,
-    /// How many slots have a live majority, a live minority or no live replica.
+    /// The number of slots for which a majority of the replicas is up, for which only a minority is up, and
+    /// for which no replica is up.
     pub health: Coverage,
     /// The epoch of the topology; 0 before bootstrap.
     pub epoch: u64,
 }
 
 impl AdvertisedCluster {
-    /// Builds the view of `ring`. `nodes` are the members of the cluster. Their `ranges` must be empty,
-    /// because this function fills them in.
+    /// Builds the snapshot from `ring`. `nodes` are the members of the cluster. The `ranges` field of each
+    /// node must be empty, because this function fills it in.
     pub fn build(
         mut nodes: Vec<AdvertisedNode>,
         myself: NodeId,
@@ -80,7 +82,7 @@ impl AdvertisedCluster {
         position(&self.nodes, id).and_then(|index| self.nodes.get(index))
     }
 
-    /// Whether every slot has a live majority of its replicas.
+    /// Whether a majority of the replicas of every slot is up.
     pub fn is_ok(&self) -> bool {
         self.health.is_complete()
     }
@@ -108,8 +110,8 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// The view from node 1 of a cluster of nodes 1 to `count`, with three replicas per slot. The nodes in
-    /// `down` are down.
+    /// Builds a cluster of nodes 1 to `count`, with three replicas per slot, and returns node 1's view of it
+    /// and its ring. The nodes in `down` are down.
     pub(in super::super) fn view(count: u64, down: &[u64]) -> (AdvertisedCluster, Ring) {
         let ids: Vec<NodeId> = (1..=count).map(NodeId).collect();
         let members: Vec<RingMember> = ids.iter().map(|&id| RingMember::new(id, 150)).collect();
@@ -131,7 +133,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn every_slot_is_shown_once_at_its_primary_while_all_are_up() {
+    fn every_slot_is_assigned_only_to_its_primary_while_all_nodes_are_up() {
         let (view, ring) = view(6, &[]);
         assert_eq!(covered_slots(&view), (0..SLOTS).collect::<Vec<_>>());
         for range in &view.ranges {
@@ -143,7 +145,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn slots_of_a_dead_primary_are_shown_at_the_first_live_replica() {
+    fn the_slots_of_a_dead_node_are_assigned_to_their_first_live_replicas() {
         let (view, ring) = view(6, &[2]);
         assert_eq!(covered_slots(&view), (0..SLOTS).collect::<Vec<_>>());
         for range in &view.ranges {
@@ -159,7 +161,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn adjacent_slots_of_one_node_are_one_range() {
+    fn adjacent_slots_of_one_node_form_one_range() {
         let (view, _) = view(3, &[2, 3]);
         assert_eq!(view.ranges, [AdvertisedRange { first: 0, last: SLOTS - 1, node: 0 }]);
         assert_eq!((view.health.majority, view.health.minority), (0, 16384));
@@ -167,7 +169,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_slot_without_live_replicas_is_shown_elsewhere_and_the_state_is_fail() {
+    fn a_slot_without_live_replicas_is_assigned_to_another_node_and_the_cluster_is_not_ok() {
         let (view, ring) = view(6, &[2, 3, 4]);
         assert_eq!(covered_slots(&view), (0..SLOTS).collect::<Vec<_>>());
         let lost =
@@ -178,7 +180,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn before_the_cluster_has_formed_no_slot_is_shown() {
+    fn no_slot_is_assigned_before_the_cluster_has_formed() {
         let (formed, _) = view(1, &[]);
         let view = AdvertisedCluster::build(formed.nodes, NodeId(1), &Ring::empty(), 0);
         assert!(view.ranges.is_empty() && !view.is_ok());

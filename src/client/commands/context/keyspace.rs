@@ -1,4 +1,4 @@
-//! Reads that span many keys: scans and key counts.
+//! The methods of [`CommandContext`] that read many keys at once: scans and key counts.
 
 use gyre_cluster::coordinator::ReadMode;
 use gyre_cluster::level::Level;
@@ -40,8 +40,9 @@ impl CommandContext {
         }
     }
 
-    /// Reads the key `name`, whose state the scan could not determine, and returns its entry for the page if
-    /// the key exists. Like the scan itself, this read uses a strict quorum, and so never asks a fallback.
+    /// Reads the key `name`, on which the replicas disagreed during the scan. If the key exists, returns the
+    /// entry that represents it in the page. Like the scan itself, this read uses a strict quorum, and so
+    /// never asks a fallback.
     async fn live_key(&self, db: u8, name: Vec<u8>) -> Result<Option<LiveKey>, CommandError> {
         let level = Level::strict(self.levels.read);
         let (record, now) = (
@@ -57,8 +58,9 @@ impl CommandContext {
         }))
     }
 
-    /// Counts the live keys in `slots`, using one replica of each slot. The result is indexed by database
-    /// number. A database whose number is beyond the end of the vector has no keys.
+    /// Counts the live keys (those neither deleted nor expired) in `slots`, using one replica of each slot.
+    /// The result is indexed by database number. A database whose number is beyond the end of the vector has
+    /// no keys.
     pub async fn count(&self, slots: &SlotSet) -> Result<Vec<KeyCount>, CommandError> {
         match self.worker.execute(|core, shell, now, tag| core.count(shell, now, tag, slots)).await {
             Outcome::Counted(counts) => Ok(counts),

@@ -37,7 +37,7 @@ impl CommandContext {
     }
 
     /// Removes and returns the receipts of a command whose client is connected to another worker or node. The
-    /// caller sends them there together with the command's reply.
+    /// caller sends the receipts to that worker or node together with the command's reply.
     pub fn take_receipts(&self) -> Acknowledgments {
         self.effects.acknowledgments.take()
     }

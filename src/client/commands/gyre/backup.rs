@@ -2,8 +2,8 @@
 //!
 //! A backup copies a *checkpoint*, which is a consistent snapshot of the files of a node's store. Clients
 //! cannot choose where a checkpoint is created: it is stored inside the data directory, in a subdirectory
-//! named after the ID of the connection that created it. Only that connection can read the checkpoint, which
-//! is deleted when the connection closes.
+//! named after the ID of the connection that created it. Only that connection can read the checkpoint. When
+//! the connection closes, the checkpoint is deleted.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -84,8 +84,8 @@ fn checkpoint(store: &Store, to: &Path) -> io::Result<Reply> {
         Ok(Reply::map([
             ("name", Reply::text(entry.file_name().to_string_lossy().into_owned())),
             ("bytes", number(metadata.len())),
-            // The stamp (inode number and modification time) identifies the file. The name alone does not,
-            // because file names are reused when a store is recreated.
+            // The stamp (inode number and modification time) identifies the file. The name alone is not
+            // enough, because file names are reused when a store is recreated.
             (
                 "stamp",
                 Reply::text(format!("{}@{}.{:09}", metadata.ino(), metadata.mtime(), metadata.mtime_nsec())),
@@ -132,8 +132,9 @@ fn remove(dir: &Path) {
 /// soon will. Restoring a backup that was taken at or before that time can bring deleted keys back.
 pub fn tombstone_cutoff(node: &Node) -> Reply {
     let grace_ms = node.config.load().tombstone_grace_seconds().saturating_mul(1_000);
-    // Tombstones are normally kept for the grace period (`tombstone-grace`). But that setting may have been
-    // shorter in the past, so the actual GC watermarks are used if they are more recent.
+    // Tombstones are normally kept for the grace period (`tombstone-grace`). But the grace period may have
+    // been shorter in the past, in which case newer tombstones may already be gone. So use the newest GC
+    // watermark of any slot if it is later than the current time minus the grace period.
     let watermarks = (0..SLOTS).map(|slot| node.store.gc_watermark(slot).hidden.millis());
     let watermark = watermarks.fold(node.now().wall.0.saturating_sub(grace_ms), u64::max);
     // A backup may lack a deletion that was still in flight when the backup was taken. Tombstone GC assumes
@@ -142,10 +143,11 @@ pub fn tombstone_cutoff(node: &Node) -> Reply {
 }
 
 /// `GYRE RESTORE key database rows`, where `rows` is an [encoded](Record::encoded) record from a backup.
-/// Writes the rows with their original versions. Returns null and writes nothing if the database has been
-/// flushed since the rows were written.
+/// Writes the rows with their original versions. Returns null and writes nothing if the database was flushed
+/// after the rows were originally written.
 pub async fn restore(cx: &CommandContext, args: &Arguments) -> CommandResult {
-    // A restricted user could otherwise gain permissions by overwriting the key that stores the ACL users.
+    // Only a user with all permissions may restore. Any other user could gain permissions by overwriting the
+    // key that stores the ACL users.
     if cx.restrictions().is_some() {
         return Err(CommandError::text("ERR restoring a backup requires a user with all permissions"));
     }
@@ -158,8 +160,8 @@ pub async fn restore(cx: &CommandContext, args: &Arguments) -> CommandResult {
     if rows.newest_version() <= node.store.flush_version(key.db) {
         return Ok(Reply::Null);
     }
-    // Reject a row whose timestamp is too far in the future, because later writes would have smaller versions
-    // and could not overwrite it.
+    // Reject a row whose timestamp is too far in the future, because later writes would have lower versions
+    // and so could not overwrite that row.
     if node.clock.observe(rows.newest_version().hlc, cx.now()).is_err() {
         return Err(CommandError::text(
             "ERR the key's timestamp is in the future according to this node's clock",

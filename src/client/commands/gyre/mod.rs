@@ -54,7 +54,7 @@ pub fn repair(node: &Node, args: Args<'_>) -> CommandResult {
     Ok(Reply::Ok)
 }
 
-/// The slot of `key` and the nodes that hold it, the primary first.
+/// The slot of `key` and the key's replicas, in the order of its preference list.
 fn key_placement(
     key: &[u8],
     ring: &Ring,
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_placed_on_its_preference_list() {
+    fn key_placement_reports_the_slot_and_the_preference_list_of_a_key() {
         let members: Vec<RingMember> = (1..=4).map(|id| RingMember::new(NodeId(id), 150)).collect();
         let ring = Ring::build(&members, 3);
         let reply = key_placement(b"{a}b", &ring, None, |id| id.0 != 2);

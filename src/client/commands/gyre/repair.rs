@@ -8,8 +8,9 @@ use crate::client::commands::args::number;
 use crate::worker::node::Node;
 
 /// The reply to `GYRE REPAIR STATUS`: the anti-entropy settings, the least recently verified slot, this
-/// node's cumulative counters, and a map for each peer. A slot is *verified* when anti-entropy finishes
-/// comparing it with a peer.
+/// node's cumulative counters, and a map for each peer. A slot is *verified* each time anti-entropy finishes
+/// comparing this node's copy of the slot with a peer's copy. The fields named `oldest-unverified-…` refer to
+/// the slot that has gone the longest without being verified.
 pub fn reply(node: &Node) -> Reply {
     let (control, now, config) = (node.control.load(), node.now().wall, node.config.load());
     let status = &control.repair;
@@ -34,9 +35,12 @@ pub fn reply(node: &Node) -> Reply {
         ("bytes-received", number(totals.bytes_received)),
         ("ranges-compared", number(totals.ranges_compared)),
         ("keys-compared", number(totals.keys_compared)),
+        // A step is a single operation on this node's store that a peer requests during anti-entropy.
         ("steps-served", number(totals.steps_served)),
         ("steps-waiting", number(status.waiting as u64)),
         ("orphaned-slots-handed-off", number(totals.orphaned_slots)),
+        // The state of the Merkle trees. A segment is a sixteenth of a slot, and is dirty if its digests must
+        // be computed again.
         ("tree-keys", number(tree.keys)),
         ("tree-bytes", number(tree.bytes)),
         ("dirty-segments", number(tree.dirty_segments)),
@@ -111,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_age_is_the_maximum_over_peers_and_is_the_uptime_if_never_verified() {
+    fn oldest_unverified_seconds_is_the_greatest_age_or_the_uptime_if_a_slot_was_never_verified() {
         let (now, started) = (UnixMillis(100_000), UnixMillis(40_000));
         let oldest_of = |timestamps: &[Hlc]| {
             let pairs = timestamps.iter().map(|&timestamp| pair(timestamp)).collect();

@@ -52,7 +52,8 @@ pub fn status(node: &Node) -> Reply {
     Reply::map(pairs)
 }
 
-/// The status fields that compare this node's clock with its peers' clocks, and the [`warnings`].
+/// The fields of `GYRE STATUS` that describe how this node's clock compares with its peers' clocks, followed
+/// by a field with the [`warnings`].
 fn clock_fields(node: &Node) -> [(&'static str, Reply); 5] {
     let control = node.control.load();
     let ahead_ms = node.clock.ahead_ms(node.now().wall);
@@ -100,8 +101,8 @@ pub fn ring(node: &Node) -> Reply {
     Reply::map(pairs)
 }
 
-/// The reply to `GYRE HINTS`: statistics on the hints that this node holds, in total and for each *target*,
-/// which is a node that has missed writes.
+/// The reply to `GYRE HINTS`: statistics on the hints that this node holds, in total and for each *target*.
+/// The target of a hint is the node that missed the write.
 pub fn hints(node: &Node) -> Reply {
     let (counts, now) = (node.store.hint_counts(), node.now().wall);
     let topology = node.topology.load();
@@ -198,8 +199,8 @@ fn describe_member(node: &Node, ring: &Ring, member: &Member, skews: &[Skew]) ->
     ])
 }
 
-/// The health that `peer` reports: "ok", "stopping", "full" if its disk is full, or "failed" if its store no
-/// longer accepts writes. `None` if no report from the peer has arrived yet.
+/// The health that `peer` reports: "ok", "stopping", "full" (its disk is full) or "failed" (its store no
+/// longer accepts writes). `None` if no report from the peer has arrived yet.
 pub fn health_of(node: &Node, peer: NodeId) -> Option<&'static str> {
     let health = |store, otherwise| match store {
         StoreHealth::Failed => "failed",

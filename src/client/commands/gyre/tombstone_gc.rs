@@ -15,8 +15,9 @@ pub fn gc_watermark_age_seconds(node: &Node) -> Option<u64> {
     (oldest > Hlc::ZERO).then_some(age_ms / 1_000)
 }
 
-/// The age of the oldest GC watermark, the nodes that block tombstone GC, the number of deleted keys whose
-/// tombstones this node has purged since it started, and the grace period (`tombstone-grace`).
+/// Returns four fields: the age of the oldest GC watermark, the nodes that block tombstone GC, the number of
+/// deleted keys whose tombstones this node has purged since it started, and the grace period
+/// (`tombstone-grace`).
 pub fn status_fields(node: &Node) -> [(&'static str, Reply); 4] {
     let control = node.control.load();
     let status = &control.gc;

@@ -14,8 +14,9 @@ use crate::client::commands::args::{is, number};
 use crate::client::commands::{CommandError, CommandResult};
 use crate::worker::node::Node;
 
-/// `GYRE TOPOLOGY`. Without arguments, reports the current transition. `LEAVE [node [DEAD]]`,
-/// `SET node [VNODES n] [RACK name]`, `FACTOR n`, `CANCEL` and `RECOVER node ...` change the topology.
+/// `GYRE TOPOLOGY`. Without arguments, reports the current transition. The subcommands `LEAVE [node [DEAD]]`,
+/// `SET node [VNODES n] [RACK name]`, `FACTOR n` (which sets the replication factor), `CANCEL` and
+/// `RECOVER node ...` change the topology.
 pub fn topology(node: &Node, args: Args<'_>) -> CommandResult {
     let argv: Vec<&[u8]> = (2..args.len()).map(|index| args.arg(index)).collect();
     match argv[..] {
@@ -62,15 +63,16 @@ fn leave(node: &Node, member: &[u8], is_dead: bool) -> CommandResult {
         let (remaining, factor) = (target.owners.len(), target.replication_factor);
         if remaining < usize::from(factor) && remaining < topology.plan.layout.owners.len() {
             return Err(format!(
-                "{remaining} nodes would be left for {factor} replicas of each key: add a node first, or lower the replication factor"
+                "only {remaining} nodes would remain for {factor} replicas of each key: add a node first, or \
+                 lower the replication factor"
             ));
         }
         Ok(())
     })
 }
 
-/// Forces the cluster to continue without `members`, which are permanently lost. This is for the case that
-/// the remaining owners are not a majority, and so cannot decide a normal ring transition by Paxos.
+/// Forces the cluster to continue without `members`, which are permanently lost. This is needed when the
+/// remaining owners are not a majority, and so cannot decide a normal ring transition by Paxos.
 fn recover(node: &Node, members: &[&[u8]]) -> CommandResult {
     update_topology(node, |topology, version| {
         let mut lost = BTreeSet::new();
@@ -112,12 +114,12 @@ fn set(node: &Node, member: &[u8], options: &[&[u8]]) -> CommandResult {
             }
         }
         let is_valid = topology.set_directive(id, version, Directive::Own { rack, vnodes });
-        is_valid.then_some(()).ok_or_else(|| "VNODES must be from 1 to 4096, and RACK a short name".into())
+        is_valid.then_some(()).ok_or_else(|| "VNODES must be from 1 to 4096".into())
     })
 }
 
-/// Applies `update` to the topology, and passes it a new version with which to mark its changes. If `update`
-/// returns an error, nothing changes and the client receives that error.
+/// Calls `update` with the topology and a new version, which `update` uses as the version of its changes. If
+/// `update` returns an error, nothing changes and the client receives that error.
 fn update_topology(
     node: &Node,
     update: impl FnOnce(&mut Topology, Version) -> Result<(), String>,
@@ -162,8 +164,8 @@ fn parse_number<T: std::str::FromStr>(arg: &[u8]) -> Option<T> {
 }
 
 /// A one-line description of the current ring transition: its step, its progress, and what it is waiting for.
-/// If no transition is in progress, returns the reason why a requested one cannot start, if there is such a
-/// reason.
+/// If no transition is in progress, returns the reason why a requested transition cannot start, or `None` if
+/// no transition is being held up.
 pub fn describe_transition(node: &Node) -> Option<String> {
     let (topology, control) = (node.topology.load(), node.control.load());
     let topology = (**topology).as_ref()?;

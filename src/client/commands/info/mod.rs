@@ -25,7 +25,8 @@ use process::ProcessStats;
 use sections::Section;
 use text::{InfoText, format_ratio};
 
-/// How long `INFO` waits for the key counts. Counting is slow only just after a node has started.
+/// How long `INFO` waits for the key counts. Counting is normally fast, but can be slow shortly after a node
+/// has started.
 const KEY_COUNT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// `INFO [section …]`. Only the keyspace section has to wait for other nodes.
@@ -136,8 +137,8 @@ fn gyre(text: &mut InfoText, cx: &ImmediateContext<'_>, config: &Config) {
     coordination(text, cx);
 }
 
-/// Adds the request coordination counters. Each worker has counted them since startup, and the fields are the
-/// sums over all workers.
+/// Adds the counters of the coordinators, such as the number of read repairs. Each worker has its own
+/// counters, which start at zero when the node starts. Each field is the sum over all workers.
 fn coordination(text: &mut InfoText, cx: &ImmediateContext<'_>) {
     let all = cx.node.coordinator_statistics();
     text.field("digest_mismatches", all.iter().map(|coordinator| coordinator.digest_mismatches).sum::<u64>());
@@ -169,7 +170,7 @@ fn clients(text: &mut InfoText, cx: &ImmediateContext<'_>, config: &Config) {
 }
 
 /// `used_memory` is the resident set size: all memory that the process occupies, including caches and
-/// memtables.
+/// RocksDB's memtables.
 fn memory(text: &mut InfoText, cx: &ImmediateContext<'_>) {
     let (process, store) = (ProcessStats::read(), cx.node.store.stats());
     let config = cx.node.config.load();
@@ -242,7 +243,8 @@ fn stats(text: &mut InfoText, cx: &ImmediateContext<'_>) {
     text.field("total_error_replies", metrics.errors().iter().map(|(_, count)| count).sum::<u64>());
 }
 
-/// Clients see every node as a master without replicas in Redis's sense.
+/// Gyre does not use Redis's master-replica replication, so every node reports itself as a master that has no
+/// replicas.
 fn replication(text: &mut InfoText, run_id: &str) {
     text.section("Replication");
     text.field("role", "master");
@@ -328,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn command_statistics_have_the_format_of_redis() {
+    fn command_and_error_statistics_use_the_same_format_as_redis() {
         let get = CommandStats {
             name: "get",
             calls: 3,
@@ -348,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn databases_with_keys_are_listed_as_redis_does() {
+    fn only_databases_that_have_keys_are_listed_as_in_redis() {
         let counts = [
             KeyCount { keys: 1, ..KeyCount::default() },
             KeyCount::default(),
@@ -361,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_that_was_only_rejected_has_no_latency() {
+    fn a_command_whose_calls_were_all_rejected_has_no_latency_statistics() {
         let rejected_only = CommandStats { name: "get", rejected: 1, ..CommandStats::default() };
         assert_eq!(rendered(|text| latency_stats(text, &[rejected_only])), "# Latencystats\r\n");
     }
@@ -374,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn processor_time_is_in_seconds() {
+    fn cpu_time_is_reported_in_seconds() {
         let process = ProcessStats { user_millis: 1_230, system_millis: 4_005, ..ProcessStats::default() };
         let text = rendered(|text| cpu(text, &process));
         assert!(text.contains("used_cpu_user:1.230000\r\n") && text.contains("used_cpu_sys:4.005000\r\n"));

@@ -1,5 +1,5 @@
 //! Memory and CPU statistics of this process, from Linux's `/proc`. A value that cannot be read is 0. On
-//! other operating systems, that applies to all values.
+//! operating systems other than Linux, all values are 0.
 
 use std::fs;
 
@@ -17,7 +17,7 @@ pub struct ProcessStats {
     pub user_millis: u64,
     /// CPU time in the kernel, in milliseconds.
     pub system_millis: u64,
-    /// Memory of the machine, in bytes.
+    /// The total memory of the machine, in bytes.
     pub machine_bytes: u64,
     /// The version of the Linux kernel.
     pub kernel: String,
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_read_from_lines_of_kibibytes() {
+    fn a_memory_field_is_converted_from_kibibytes_to_bytes() {
         let status = "Name:\tgyre\nVmHWM:\t    2048 kB\nVmRSS:\t    1024 kB\n";
         assert_eq!(kib_field(status, "VmRSS:"), 1 << 20);
         assert_eq!(kib_field(status, "VmHWM:"), 2 << 20);
@@ -70,14 +70,14 @@ mod tests {
     }
 
     #[test]
-    fn processor_time_is_parsed_after_a_name_with_parentheses() {
+    fn cpu_time_is_parsed_even_if_the_process_name_contains_parentheses() {
         let stat = "7 (a) b) S 1 7 7 0 -1 4194560 100 0 0 0 123 45 0 0 20 0 1 0";
         assert_eq!(cpu_millis(stat), (1230, 450));
         assert_eq!(cpu_millis(""), (0, 0));
     }
 
     #[test]
-    fn this_process_uses_memory() {
+    fn the_memory_statistics_of_this_process_are_plausible() {
         if cfg!(target_os = "linux") {
             let process = ProcessStats::read();
             assert!(process.resident_bytes > 0 && process.resident_peak_bytes >= process.resident_bytes);

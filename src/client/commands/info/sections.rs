@@ -21,15 +21,15 @@ pub enum Section {
     Cpu,
     /// Always empty, because Gyre has no modules.
     Modules,
-    /// Calls by command.
+    /// The number of calls and the time spent, for each command.
     Commandstats,
-    /// Error replies by code.
+    /// The number of error replies for each error code.
     Errorstats,
-    /// Latency percentiles by command.
+    /// Latency percentiles for each command.
     Latencystats,
     /// Whether clients should treat the server as a Redis Cluster.
     Cluster,
-    /// Key counts by database.
+    /// The number of keys in each database.
     Keyspace,
 }
 

@@ -60,7 +60,7 @@ fn getex_accepts_one_expiry_option() {
 }
 
 #[test]
-fn expire_takes_past_times_and_conditions() {
+fn expire_accepts_times_in_the_past_and_compatible_conditions() {
     let expire =
         |time: &str, text| parse_expire(time.as_bytes(), split_args(text), TimeUnit::SECONDS, NOW, "expire");
     assert_eq!(expire("10", ""), Ok((UnixMillis(1_010_000), ExpireCondition::Always)));
@@ -83,7 +83,7 @@ fn expire_takes_past_times_and_conditions() {
 }
 
 #[test]
-fn offsets_and_bits_are_bounded() {
+fn out_of_range_offsets_and_bit_values_are_rejected() {
     assert_eq!(parse_offset(b"5"), Ok(5));
     assert_eq!(parse_offset(b"-1"), Err(BAD_OFFSET));
     assert_eq!(parse_offset(b"x"), Err(CommandError::NOT_AN_INTEGER));
@@ -96,7 +96,7 @@ fn offsets_and_bits_are_bounded() {
 }
 
 #[test]
-fn databases_and_copy_options_are_checked() {
+fn database_numbers_and_the_options_of_copy_are_validated() {
     assert_eq!(parse_database(b"15", 16), Ok(15));
     assert_eq!(parse_database(b"16", 16), Err(BAD_DATABASE));
     assert_eq!(parse_database(b"-1", 16), Err(BAD_DATABASE));

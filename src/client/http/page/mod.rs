@@ -1,5 +1,5 @@
-//! The web page at `/`. Its files are static and need no authentication; it fetches its data from
-//! `/overview`.
+//! The web page at `/`. Its files are static and need no authentication. The page fetches its data from
+//! `/overview`, which does require authentication.
 
 use std::rc::Rc;
 
@@ -10,7 +10,8 @@ use crate::client::commands::CommandContext;
 use crate::client::monitoring::overview;
 
 /// The page's Content Security Policy. It forbids loading resources from other sites, embedding the page in a
-/// frame, and turning strings into markup. The page shows key names, which are untrusted input.
+/// frame, and inserting strings into the page as HTML. These restrictions protect against script injection,
+/// because the page shows key names, which are untrusted input.
 const SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
                       base-uri 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 

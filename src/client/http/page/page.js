@@ -2,9 +2,10 @@
 
 const POLL_INTERVAL_MS = 1000;
 const FETCH_TIMEOUT_MS = 10000;
+// The number of samples that a chart shows.
 const POINTS_MAX = 120;
 const SLOTS = 16384;
-// Red and green are left out, because they mark bad and good health states.
+// No node is drawn in red or green, because those colors mark bad and good health states.
 const NODE_COLORS = ["#2f6fd0", "#6fcfe8", "#b58be8", "#c9a66b", "#1c8a99", "#e89ac7", "#6b4bb8", "#8496ad"];
 const STATE_CLASSES = {
   ok: "good", active: "good", down: "bad", failed: "bad", full: "bad", unavailable: "bad", unknown: "bad",
@@ -12,6 +13,7 @@ const STATE_CLASSES = {
 
 const $ = (selector) => document.querySelector(selector);
 const stateClass = (state) => STATE_CLASSES[state] ?? "warning";
+// `node.load` (the node's resource usage) is null if the node has not responded.
 const nodeColor = (node, index) => (node.load ? NODE_COLORS[index % NODE_COLORS.length] : "var(--line)");
 
 function element(name, properties, ...children) {
@@ -20,7 +22,10 @@ function element(name, properties, ...children) {
   return created;
 }
 
-/** Returns a function that formats a number in the largest of `units` that does not exceed it. */
+/**
+ * Returns a function that formats a number with a unit. `units` maps the name of each unit to its size, and
+ * the function uses the largest unit whose size does not exceed the number.
+ */
 const unitFormatter = (units) => (value) => {
   if (value == null) return "";
   const [unit, size] = Object.entries(units).findLast(([, size]) => size === 1 || value >= size);

@@ -46,7 +46,7 @@ pub(super) const COMMANDS: &[Command] = &[
         handler: Handler::Immediate(|cx, args| acl::dryrun(cx, args)),
         arity: -4,
         since: "7.0.0",
-        summary: "Test a request against a user's permissions; nothing is run",
+        summary: "Check whether a user may run a command with the given arguments, without running it",
         complexity: "O(R * A) for R rules and A arguments",
         arguments: "username command [arg...]",
         ..DEFAULTS
@@ -65,7 +65,7 @@ pub(super) const COMMANDS: &[Command] = &[
         handler: Handler::Immediate(|cx, args| Ok(acl::getuser(cx, args))),
         arity: 3,
         summary: "Describe one user: flags, password hashes, and allowed commands, keys and channels",
-        complexity: "O(R) for R rules of the user",
+        complexity: "O(R) for a user with R rules",
         arguments: "username",
         ..DEFAULTS
     },
@@ -73,14 +73,14 @@ pub(super) const COMMANDS: &[Command] = &[
         name: "acl|list",
         handler: Handler::Immediate(|cx, _| Ok(acl::list(cx))),
         summary: "Print every user as one line of rules",
-        complexity: "O(R) for R rules of all users",
+        complexity: "O(R) for a total of R rules across all users",
         ..DEFAULTS
     },
     Command {
         name: "acl|load",
         handler: Handler::Task(|cx, _| Box::pin(acl::load(cx))),
         summary: "Refresh this node's copy of the cluster's users immediately",
-        complexity: "O(R) for R rules of all users",
+        complexity: "O(R) for a total of R rules across all users",
         ..DEFAULTS
     },
     Command {
@@ -103,7 +103,7 @@ pub(super) const COMMANDS: &[Command] = &[
         handler: Handler::Task(|cx, args| Box::pin(acl::setuser(cx, args))),
         arity: -3,
         summary: "Apply rules to a user on all nodes; the user is created if it does not exist",
-        complexity: "O(R) for R rules of the user",
+        complexity: "O(R) for a user with R rules",
         arguments: "username [rule...]",
         ..DEFAULTS
     },

@@ -16,7 +16,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW access update")],
         since: "2.2.0",
         summary: "Write one bit, padding the string with zeros as needed, and reply with the old bit",
-        complexity: "O(B) for a string of B bytes; the first update splits a string of more than 64 KiB into 4 KiB chunks, and later updates rewrite only the chunks that they touch",
+        complexity: "O(B) for a string of B bytes; a string longer than 64 KiB is split into 4 KiB chunks on its first update, after which an update rewrites only the affected chunks",
         arguments: "key offset:integer value:integer",
         ..DEFAULTS
     },
@@ -74,7 +74,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RW access update variable_flags")],
         since: "3.2.0",
-        summary: "Read, write or add to integers of up to 64 bits that are packed into a string",
+        summary: "Read, write or increment integers of up to 64 bits that are packed into a string",
         complexity: "O(M) for M operations; if any of them writes, add the cost of a SETBIT",
         arguments: "key [operation:<GET get-block:(encoding offset:integer)|write:([OVERFLOW overflow-block:<WRAP|SAT|FAIL>] write-operation:<SET set-block:(encoding offset:integer value:integer)|INCRBY incrby-block:(encoding offset:integer increment:integer)>)>...]",
         ..DEFAULTS

@@ -21,7 +21,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("stale"),
         tips: &["nondeterministic_output"],
         since: "3.0.0",
-        summary: "Summarize slot coverage, member count and epoch according to this node",
+        summary: "Summarize this node's view of the cluster: slot coverage, number of members and epoch",
         complexity: "O(R) for R slot ranges",
         ..DEFAULTS
     },
@@ -32,7 +32,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("stale"),
         tips: &["nondeterministic_output"],
         since: "3.0.0",
-        summary: "Print one line per member, with its address, state and the slots for which it is the first replica",
+        summary: "Print one line per member, with its address, its state and the slots for which it is the first replica",
         complexity: "O(R) for R slot ranges",
         ..DEFAULTS
     },

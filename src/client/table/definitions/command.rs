@@ -81,7 +81,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -3,
         flags: flags("loading stale"),
         since: "7.0.0",
-        summary: "Like COMMAND GETKEYS, and also show whether each key is read, written or deleted",
+        summary: "Like COMMAND GETKEYS, but also show whether each key is read, written or deleted",
         complexity: "O(A) for A arguments",
         arguments: "command [arg...]",
         ..DEFAULTS

@@ -41,7 +41,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -1,
         flags: flags("noscript loading stale fast no_auth allow_busy"),
         since: "6.0.0",
-        summary: "Negotiate RESP2 or RESP3, optionally log in and name the client, and describe the node",
+        summary: "Choose RESP2 or RESP3, and optionally log in and name the connection; the reply describes the node",
         arguments: "[arguments:(protover:integer [AUTH credentials:(username password)] [SETNAME clientname])]",
         ..DEFAULTS
     },
@@ -56,7 +56,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("noscript loading stale fast no_auth allow_busy"),
         since: "1.0.0",
         summary: "Log in with a password, as the named user or else as the default user",
-        complexity: "O(P) for P passwords of the user",
+        complexity: "O(P) for a user with P passwords",
         arguments: "[username] password",
         ..DEFAULTS
     },
@@ -87,7 +87,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: 2,
         flags: flags("loading stale fast"),
         since: "1.0.0",
-        summary: "Direct later commands to another numbered database; unlike in Redis Cluster, all databases are available",
+        summary: "Switch this connection to another numbered database; unlike in Redis Cluster, all databases are available",
         arguments: "index:integer",
         ..DEFAULTS
     },
@@ -179,7 +179,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -3,
         flags: flags("admin noscript loading stale"),
         since: "2.4.0",
-        summary: "Disconnect the clients of this node that match an address or filters",
+        summary: "Disconnect the clients of this node that match the given address or filters",
         complexity: "O(N) for N clients of the node",
         arguments: "filter:<ip-port|new-format:<[ID client-id:integer]|[TYPE type:<NORMAL|MASTER|SLAVE|REPLICA|PUBSUB>]|[USER username]|[ADDR ip-port]|[LADDR ip-port]|[SKIPME yes/no:<YES|NO>]>...>",
         ..DEFAULTS
@@ -190,7 +190,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: 3,
         flags: flags("noscript loading stale"),
         since: "3.2.0",
-        summary: "Suppress or resume replies on this connection, or skip only the next one",
+        summary: "Suppress or resume replies on this connection, or suppress only the next reply",
         arguments: "action:<ON|OFF|SKIP>",
         ..DEFAULTS
     },
@@ -267,7 +267,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("noscript loading stale fast"),
         group: Group::Gyre,
         since: "1.0.0",
-        summary: "Set or show this connection's consistency levels and quorum mode",
+        summary: "Set or show this connection's consistency levels and quorum mode (sloppy or strict)",
         arguments: "[READ] [WRITE] [level:<ONE|QUORUM|ALL>] [mode:<SLOPPY|STRICT>]",
         ..DEFAULTS
     },

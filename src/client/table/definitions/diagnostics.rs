@@ -12,7 +12,7 @@ pub(super) const COMMANDS: &[Command] = &[
         name: "memory",
         group: Group::Server,
         since: "4.0.0",
-        summary: "Show how much memory keys take",
+        summary: "Show the memory usage of keys",
         ..CONTAINER
     },
     Command {
@@ -31,8 +31,9 @@ pub(super) const COMMANDS: &[Command] = &[
         name: "monitor",
         handler: Handler::Task(|cx, _| Box::pin(monitor::monitor(cx))),
         arity: 1,
-        // Unlike in Redis, MONITOR has no `loading` flag, so it is rejected until the cluster has formed.
-        // Before that, the node has not loaded the ACL users, which determine who may run the command.
+        // In Gyre, the `loading` flag allows a command to run before the cluster has formed. Unlike in Redis,
+        // MONITOR does not have that flag, because until then the node has not loaded the ACL users, and so
+        // cannot check who may run the command.
         flags: flags("admin noscript stale no_multi"),
         since: "1.0.0",
         summary: "Stream the commands that clients send to any node of the cluster",
@@ -93,7 +94,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("admin noscript loading stale"),
         tips: &["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"],
         since: "2.8.13",
-        summary: "Show the most recent and the worst spike of each event type",
+        summary: "Show the most recent and the worst latency spike of each event type",
         ..DEFAULTS
     },
     Command {
@@ -103,7 +104,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("admin noscript loading stale"),
         tips: &["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"],
         since: "2.8.13",
-        summary: "List up to 160 recent spikes of one event type, oldest first",
+        summary: "List up to 160 recent latency spikes of one event type, oldest first",
         arguments: "event",
         ..DEFAULTS
     },
@@ -114,7 +115,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("admin noscript loading stale"),
         tips: &["request_policy:all_nodes", "response_policy:agg_sum"],
         since: "2.8.13",
-        summary: "Discard the recorded spikes of the named event types, or of all event types",
+        summary: "Discard the recorded latency spikes of the named event types, or of all event types",
         arguments: "[event...]",
         ..DEFAULTS
     },
@@ -127,7 +128,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("admin noscript loading stale"),
         tips: &["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"],
         since: "2.8.13",
-        summary: "Summarize the recorded spikes in prose, and suggest what to check",
+        summary: "Summarize the recorded latency spikes in prose, and suggest what to check",
         ..DEFAULTS
     },
     Command {
@@ -137,7 +138,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("admin noscript loading stale"),
         tips: &["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"],
         since: "2.8.13",
-        summary: "Plot the recent spikes of one event type as text",
+        summary: "Plot the recent latency spikes of one event type as text",
         arguments: "event",
         ..DEFAULTS
     },
@@ -148,7 +149,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("admin noscript loading stale"),
         tips: &["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"],
         since: "7.0.0",
-        summary: "Count the calls of each command in power-of-two duration buckets",
+        summary: "Show a histogram of each command's durations, with bucket limits that are powers of two",
         complexity: "O(C) for C commands in the command table",
         arguments: "[command...]",
         ..DEFAULTS

@@ -64,7 +64,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
         since: "7.0.0",
-        summary: "Show when a key will be deleted, in seconds since 1970; -1 means no expiry, and -2 a missing key",
+        summary: "Show when a key will be deleted, in seconds since 1970; the reply is -1 if the key has no expiry, and -2 if it does not exist",
         arguments: "key",
         ..DEFAULTS
     },
@@ -75,7 +75,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
         since: "7.0.0",
-        summary: "Show when a key will be deleted, in milliseconds since 1970; -1 means no expiry, and -2 a missing key",
+        summary: "Show when a key will be deleted, in milliseconds since 1970; the reply is -1 if the key has no expiry, and -2 if it does not exist",
         arguments: "key",
         ..DEFAULTS
     },
@@ -87,7 +87,7 @@ pub(super) const COMMANDS: &[Command] = &[
         tips: &["nondeterministic_output"],
         keys: &[keys(1, 0, 1, "RO access")],
         since: "1.0.0",
-        summary: "Show how many seconds a key has left; -1 means no expiry, and -2 a missing key",
+        summary: "Show how many seconds remain until a key expires; the reply is -1 if the key has no expiry, and -2 if it does not exist",
         arguments: "key",
         ..DEFAULTS
     },
@@ -99,7 +99,7 @@ pub(super) const COMMANDS: &[Command] = &[
         tips: &["nondeterministic_output"],
         keys: &[keys(1, 0, 1, "RO access")],
         since: "2.6.0",
-        summary: "Show how many milliseconds a key has left; -1 means no expiry, and -2 a missing key",
+        summary: "Show how many milliseconds remain until a key expires; the reply is -1 if the key has no expiry, and -2 if it does not exist",
         arguments: "key",
         ..DEFAULTS
     },

@@ -31,7 +31,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -2,
         flags: flags("admin noscript loading stale"),
         since: "1.0.0",
-        summary: "List the ring's slot ranges with their replicas, or the replicas of one key",
+        summary: "List the ring's slot ranges with their replicas, or list only the replicas of one key",
         complexity: "O(S) for S slots; O(1) with KEY",
         arguments: "[KEY key:string]",
         ..DEFAULTS
@@ -125,7 +125,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -2,
         flags: flags("admin noscript no_multi"),
         since: "0.2.0",
-        summary: "Create a checkpoint of this node's data, kept until the connection closes, or read part of a checkpoint file",
+        summary: "Create a checkpoint (a snapshot on disk) of this node's data, or read part of one of its files; the checkpoint is kept until the connection closes",
         complexity: "O(F) for F files in the checkpoint",
         arguments: "[piece:(file:string offset:integer)]",
         ..DEFAULTS
@@ -170,14 +170,14 @@ pub(super) const COMMANDS: &[Command] = &[
         name: "vc.set",
         handler: Handler::Task(|cx, args| Box::pin(siblings::set(cx, args))),
         arity: -4,
-        // A write with a causal context needs a dot (a new entry of the dotted version vector). Only the
-        // key's primary can issue one, so the write cannot be buffered in a transaction. The flags `noscript`
-        // and `no_multi` therefore forbid the command in scripts and after MULTI.
+        // A write with a causal context needs a *dot*, which identifies the write in the key's dotted version
+        // vector. Only the key's primary can assign a dot, so the write cannot be buffered in a transaction.
+        // The flags `noscript` and `no_multi` therefore forbid the command in scripts and after MULTI.
         flags: flags("write denyoom noscript no_multi"),
         categories: categories("string"),
         keys: &[keys(1, 0, 1, "RW update")],
         since: "1.0.0",
-        summary: "Write a value that replaces the siblings covered by a causal context, and keeps all others",
+        summary: "Write a value that replaces the siblings covered by a causal context from VC.GET; all other siblings are kept",
         complexity: "O(N) for N siblings",
         arguments: "key context value [expiration:<EX seconds:integer|PX milliseconds:integer|EXAT unix-time-seconds:unix-time|PXAT unix-time-milliseconds:unix-time>]",
         ..DEFAULTS
@@ -190,7 +190,7 @@ pub(super) const COMMANDS: &[Command] = &[
         categories: categories("string"),
         keys: &[keys(1, 0, 1, "RW delete")],
         since: "1.0.0",
-        summary: "Delete the siblings covered by a causal context, and keep all others",
+        summary: "Delete the siblings covered by a causal context from VC.GET; all other siblings are kept",
         complexity: "O(N) for N siblings",
         arguments: "key context",
         ..DEFAULTS

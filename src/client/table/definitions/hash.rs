@@ -17,7 +17,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW update")],
         since: "2.0.0",
-        summary: "Write fields of a hash, each with its own version, and report how many are new",
+        summary: "Write fields of a hash, and report how many are new; each field is versioned separately",
         complexity: "O(M log N) for M fields given and a hash of N fields",
         arguments: "key field-value:(field value)...",
         ..DEFAULTS
@@ -121,7 +121,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO")],
         since: "3.2.0",
-        summary: "Report how many bytes one field holds",
+        summary: "Report the length of one field's value, in bytes",
         complexity: "O(log N) for N fields",
         arguments: "key field",
         ..DEFAULTS
@@ -149,7 +149,7 @@ pub(super) const COMMANDS: &[Command] = &[
         tips: &["nondeterministic_output_order"],
         keys: &[keys(1, 0, 1, "RO access")],
         since: "2.0.0",
-        summary: "List a hash's contents without the field names, in unspecified order",
+        summary: "List the values of a hash's fields, in unspecified order",
         complexity: "O(N) for N fields",
         arguments: "key",
         ..DEFAULTS
@@ -176,7 +176,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
         since: "2.0.0",
-        summary: "Add a signed integer to a field; if both sides of a network partition do so, only the later result is kept",
+        summary: "Add a signed integer to a field; if the field is changed on both sides of a network partition, only the later result is kept",
         complexity: "O(log N) for N fields",
         arguments: "key field increment:integer",
         ..DEFAULTS
@@ -189,7 +189,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
         since: "2.6.0",
-        summary: "Add a decimal number to a field; if both sides of a network partition do so, only the later result is kept",
+        summary: "Add a decimal number to a field; if the field is changed on both sides of a network partition, only the later result is kept",
         complexity: "O(log N) for N fields",
         arguments: "key field increment:double",
         ..DEFAULTS
@@ -204,7 +204,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RO access")],
         since: "6.2.0",
         summary: "Pick fields of a hash uniformly at random; a negative count allows repeats",
-        complexity: "O(M log N) for M fields returned, out of N",
+        complexity: "O(M log N) for M fields returned and a hash of N fields",
         arguments: "key [options:(count:integer [WITHVALUES])]",
         ..DEFAULTS
     },
@@ -218,7 +218,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RO access")],
         since: "2.8.0",
         summary: "Page through a hash with a cursor; a field that exists during the whole scan appears exactly once",
-        complexity: "O(log N + M) per call, for M fields examined, out of N",
+        complexity: "O(log N + M) per call, for M fields examined and a hash of N fields",
         arguments: "key cursor:integer [MATCH pattern] [COUNT count:integer]",
         ..DEFAULTS
     },

@@ -17,7 +17,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW insert")],
         since: "2.8.9",
-        summary: "Record elements in a sketch that estimates how many are distinct; concurrent additions on different nodes are merged",
+        summary: "Record elements in a HyperLogLog sketch, which estimates the number of distinct elements; concurrent additions on different nodes are merged",
         complexity: "O(M) for M elements given; a change rewrites a sketch of 12 KiB",
         arguments: "key [element...]",
         ..DEFAULTS

@@ -48,7 +48,7 @@ pub(super) const COMMANDS: &[Command] = &[
         tips: &["request_policy:multi_shard", "response_policy:agg_sum"],
         keys: &[keys(1, -1, 1, "RM delete")],
         since: "4.0.0",
-        summary: "Same as DEL, because DEL also frees the space later, in the background",
+        summary: "Same as DEL; in Gyre, both commands free the space later, in the background",
         complexity: "O(1) for one key, whatever it holds; O(K^2) for K keys, which are deleted in one transaction",
         arguments: "key...",
         ..DEFAULTS
@@ -97,7 +97,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write"),
         keys: &[keys(1, 0, 1, "RW access delete"), keys(2, 0, 1, "OW update")],
         since: "1.0.0",
-        summary: "Transfer a value and its expiry to another key name atomically, overwriting that key",
+        summary: "Give a key a new name atomically, keeping its expiry and overwriting any key that already has that name",
         complexity: "O(N log N) for a collection of N elements; O(B) for a string of B bytes. The whole value is rewritten",
         arguments: "key newkey:key",
         ..DEFAULTS
@@ -134,7 +134,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW access update")],
         is_barrier: true,
         since: "1.0.0",
-        summary: "Transfer a value and its expiry to the same name in a different database, unless that name is taken",
+        summary: "Transfer a key and its expiry to a different database, unless that database already has a key with the same name",
         complexity: "O(N log N) for a collection of N elements; O(B) for a string of B bytes. The whole value is rewritten",
         arguments: "key db:integer",
         ..DEFAULTS
@@ -180,7 +180,7 @@ pub(super) const COMMANDS: &[Command] = &[
         tips: &["request_policy:all_shards", "nondeterministic_output_order"],
         since: "1.0.0",
         summary: "Search the whole cluster for key names that match a glob, and return them all in a single reply",
-        complexity: "O(N) for N keys in the database; if the pattern has a hash tag without wildcards, only the keys of that tag's slot count",
+        complexity: "O(N) for N keys in the database; if the pattern has a hash tag without wildcards, N is the number of keys in that tag's slot",
         arguments: "pattern",
         ..DEFAULTS
     },
@@ -209,7 +209,7 @@ pub(super) const COMMANDS: &[Command] = &[
         ],
         since: "1.0.0",
         summary: "Order a collection's elements numerically, alphabetically or by other keys' values, and optionally store them as a list",
-        complexity: "O(N log N) for N elements, plus one read per element for BY and for each GET",
+        complexity: "O(N log N) for N elements, plus one read per element for each BY or GET option",
         arguments: "key [BY pattern] [LIMIT offset-count:(offset:integer count:integer)] [GET pattern...] [order:<ASC|DESC>] [ALPHA] [STORE destination:key]",
         ..DEFAULTS
     },
@@ -222,7 +222,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RO access"), derived_keys("RO access")],
         since: "7.0.0",
         summary: "Like SORT, but without STORE",
-        complexity: "O(N log N) for N elements, plus one read per element for BY and for each GET",
+        complexity: "O(N log N) for N elements, plus one read per element for each BY or GET option",
         arguments: "key [BY pattern] [LIMIT offset-count:(offset:integer count:integer)] [GET pattern...] [order:<ASC|DESC>] [ALPHA]",
         ..DEFAULTS
     },

@@ -72,7 +72,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW access delete")],
         since: "1.0.0",
         summary: "Take one value, or up to a given number of values, off the head of a list",
-        complexity: "O(M log N) for M elements removed, out of N",
+        complexity: "O(M log N) for M elements removed and a list of N elements",
         arguments: "key [count:integer]",
         ..DEFAULTS
     },
@@ -85,7 +85,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW access delete")],
         since: "1.0.0",
         summary: "Take one value, or up to a given number of values, off the tail of a list",
-        complexity: "O(M log N) for M elements removed, out of N",
+        complexity: "O(M log N) for M elements removed and a list of N elements",
         arguments: "key [count:integer]",
         ..DEFAULTS
     },
@@ -123,7 +123,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RO access")],
         since: "1.0.0",
         summary: "Read the values between two positions, inclusive; negative positions count from the tail",
-        complexity: "O(log N + M) for M elements returned, out of N",
+        complexity: "O(log N + M) for M elements returned and a list of N elements",
         arguments: "key start:integer stop:integer",
         ..DEFAULTS
     },
@@ -162,7 +162,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW delete")],
         since: "1.0.0",
         summary: "Delete all occurrences of a value, or up to a given number of them, starting at the head or the tail",
-        complexity: "O(N + M log N) for M elements removed, out of N",
+        complexity: "O(N + M log N) for M elements removed and a list of N elements",
         arguments: "key count:integer element",
         ..DEFAULTS
     },
@@ -175,7 +175,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW delete")],
         since: "1.0.0",
         summary: "Keep only the values between two positions of a list, and discard the rest",
-        complexity: "O(M log N) for M elements removed, out of N",
+        complexity: "O(M log N) for M elements removed and a list of N elements",
         arguments: "key start:integer stop:integer",
         ..DEFAULTS
     },
@@ -225,7 +225,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[counted_keys(1, "RW access delete")],
         since: "7.0.0",
         summary: "Find the first non-empty list among the keys, and take up to COUNT values off one of its ends",
-        complexity: "O(K + M log N) for K keys and M elements removed, out of N",
+        complexity: "O(K + M log N) for K keys, M elements removed and a list of N elements",
         arguments: "numkeys:integer key... where:<LEFT|RIGHT> [COUNT count:integer]",
         ..DEFAULTS
     },
@@ -294,7 +294,7 @@ pub(super) const COMMANDS: &[Command] = &[
         is_barrier: true,
         since: "7.0.0",
         summary: "Like LMPOP, but wait up to a timeout while all of the lists are empty",
-        complexity: "O(K + M log N) for K keys and M elements removed, out of N",
+        complexity: "O(K + M log N) for K keys, M elements removed and a list of N elements",
         arguments: "timeout:double numkeys:integer key... where:<LEFT|RIGHT> [COUNT count:integer]",
         ..DEFAULTS
     },

@@ -1,6 +1,6 @@
 //! The entries of the command table, grouped by topic.
 //!
-//! Names, arity, flags, ACL categories, command tips (hints for proxies and cluster clients) and key
+//! Names, arity, flags, ACL categories, command tips (advice for proxies and cluster clients) and key
 //! positions are those of Redis 7.2, so that clients that read `COMMAND` get what they expect. See
 //! [`super::syntax`] for the notation of arguments.
 

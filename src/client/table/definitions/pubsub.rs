@@ -17,7 +17,7 @@ pub(super) const COMMANDS: &[Command] = &[
         name: "subscribe",
         handler: Handler::Task(|cx, args| Box::pin(pubsub::subscribe(cx, args, SubscriptionKind::Channel))),
         since: "2.0.0",
-        summary: "Start receiving what any client of the cluster publishes on these channels",
+        summary: "Start receiving the messages that any client of the cluster publishes on the named channels",
         complexity: "O(M) for M channels",
         arguments: "channel...",
         ..SUBSCRIBE
@@ -126,7 +126,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, -1, 1, "not_key")],
         is_barrier: true,
         since: "7.0.0",
-        summary: "Start receiving what SPUBLISH sends; any node accepts any shard channel",
+        summary: "Start receiving the messages that SPUBLISH sends to the named shard channels; any node accepts any shard channel",
         complexity: "O(M) for M shard channels",
         arguments: "shardchannel...",
         ..SUBSCRIBE

@@ -16,7 +16,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[counted_keys(2, "RW access update")],
         is_barrier: true,
         since: "2.6.0",
-        summary: "Run Lua source code as one transaction, on any keys",
+        summary: "Run Lua source code as one transaction, which may access keys in any slots",
         complexity: "The cost of the script and its commands, plus O(K^2) for K keys; conflicts cause retries",
         arguments: "script numkeys [key...] [arg...]",
         ..DEFAULTS
@@ -29,7 +29,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[counted_keys(2, "RW access update")],
         is_barrier: true,
         since: "2.6.0",
-        summary: "Like EVAL, but identify the script by its SHA-1; SCRIPT LOAD or EVAL must have sent it before",
+        summary: "Like EVAL, but identify the script by its SHA-1; the script must have been sent earlier with SCRIPT LOAD or EVAL",
         complexity: "The cost of the script and its commands, plus O(K^2) for K keys; conflicts cause retries",
         arguments: "sha1 numkeys [key...] [arg...]",
         ..DEFAULTS
@@ -68,7 +68,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[counted_keys(2, "RW access update")],
         is_barrier: true,
         since: "7.0.0",
-        summary: "Run Lua code from a loaded library as one transaction, on any keys",
+        summary: "Run a Lua function from a loaded library as one transaction, which may access keys in any slots",
         complexity: "The cost of the function and its commands, plus O(K^2) for K keys; conflicts cause retries",
         arguments: "function numkeys [key...] [arg...]",
         ..DEFAULTS
@@ -195,7 +195,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("noscript"),
         tips: &["request_policy:all_shards", "response_policy:agg_logical_and"],
         since: "2.6.0",
-        summary: "For each SHA-1, reply 1 if EVALSHA would find it, and 0 otherwise",
+        summary: "For each SHA-1, reply 1 if EVALSHA would find the script, and 0 otherwise",
         complexity: "O(M) for M SHA-1 hashes",
         arguments: "sha1...",
         ..DEFAULTS

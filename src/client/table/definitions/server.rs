@@ -100,8 +100,8 @@ pub(super) const COMMANDS: &[Command] = &[
         categories: categories("keyspace dangerous"),
         tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
         since: "1.0.0",
-        summary: "Empty every database on all nodes by recording a flush version",
-        complexity: "O(1) in the number of keys; compaction frees their space later",
+        summary: "Empty every database on all nodes by recording a version up to which all rows count as deleted",
+        complexity: "O(1), regardless of the number of keys; compaction frees the disk space later",
         arguments: "[flush-type:<ASYNC|SYNC>]",
         ..DEFAULTS
     },
@@ -113,8 +113,8 @@ pub(super) const COMMANDS: &[Command] = &[
         categories: categories("keyspace dangerous"),
         tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
         since: "1.0.0",
-        summary: "Empty the selected database on all nodes by recording a flush version",
-        complexity: "O(1) in the number of keys; compaction frees their space later",
+        summary: "Empty the selected database on all nodes by recording a version up to which all of its rows count as deleted",
+        complexity: "O(1), regardless of the number of keys; compaction frees the disk space later",
         arguments: "[flush-type:<ASYNC|SYNC>]",
         ..DEFAULTS
     },

@@ -96,8 +96,8 @@ pub(super) const COMMANDS: &[Command] = &[
         tips: &["nondeterministic_output"],
         keys: &[keys(1, 0, 1, "RW access delete")],
         since: "1.0.0",
-        summary: "Take one member, or up to a given number of members, out of a set, chosen uniformly at random",
-        complexity: "O(M log N) for M members removed, out of N",
+        summary: "Pick one member of a set, or up to a given number of members, uniformly at random, and remove them",
+        complexity: "O(M log N) for M members removed and a set of N members",
         arguments: "key [count:integer]",
         ..DEFAULTS
     },
@@ -111,7 +111,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RO access")],
         since: "1.0.0",
         summary: "Pick members of a set uniformly at random, without removing them; a negative count allows repeats",
-        complexity: "O(M log N) for M members returned, out of N",
+        complexity: "O(M log N) for M members returned and a set of N members",
         arguments: "key [count:integer]",
         ..DEFAULTS
     },
@@ -122,7 +122,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW access delete"), keys(2, 0, 1, "RW insert")],
         since: "1.0.0",
-        summary: "Take a value out of the source and put it into the destination, atomically",
+        summary: "Transfer one member atomically from the source set to the destination set",
         complexity: "O(log N) for N members in the larger set",
         arguments: "source:key destination:key member",
         ..DEFAULTS
@@ -137,7 +137,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RO access")],
         since: "2.8.0",
         summary: "Page through a set with a cursor; a member that exists during the whole scan appears exactly once",
-        complexity: "O(log N + M) per call, for M members examined, out of N",
+        complexity: "O(log N + M) per call, for M members examined and a set of N members",
         arguments: "key cursor:integer [MATCH pattern] [COUNT count:integer]",
         ..DEFAULTS
     },
@@ -162,7 +162,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW update"), keys(2, -1, 1, "RO access")],
         since: "1.0.0",
         summary: "Run SINTER, and overwrite the destination key with the result",
-        complexity: "O(N log N) for N members in all keys, including the destination",
+        complexity: "O(N log N) for a total of N members across all keys, including the destination",
         arguments: "destination:key key...",
         ..DEFAULTS
     },
@@ -173,7 +173,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("readonly movablekeys"),
         keys: &[counted_keys(1, "RO access")],
         since: "7.0.0",
-        summary: "Count the members that all of the sets have in common, up to LIMIT",
+        summary: "Count the members that all of the sets have in common, and stop counting at LIMIT",
         complexity: "O(K * M log N) for K keys, with M members in the smallest set and N in the largest",
         arguments: "numkeys:integer key... [LIMIT limit:integer]",
         ..DEFAULTS
@@ -187,7 +187,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, -1, 1, "RO access")],
         since: "1.0.0",
         summary: "List the members that occur in at least one of the sets",
-        complexity: "O(N log N) for N members in all keys",
+        complexity: "O(N log N) for a total of N members across all keys",
         arguments: "key...",
         ..DEFAULTS
     },
@@ -199,7 +199,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "OW update"), keys(2, -1, 1, "RO access")],
         since: "1.0.0",
         summary: "Run SUNION, and overwrite the destination key with the result",
-        complexity: "O(N log N) for N members in all keys, including the destination",
+        complexity: "O(N log N) for a total of N members across all keys, including the destination",
         arguments: "destination:key key...",
         ..DEFAULTS
     },
@@ -212,7 +212,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, -1, 1, "RO access")],
         since: "1.0.0",
         summary: "List the members of the first set that occur in none of the others",
-        complexity: "O(N log N) for N members in all keys",
+        complexity: "O(N log N) for a total of N members across all keys",
         arguments: "key...",
         ..DEFAULTS
     },
@@ -224,7 +224,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "OW update"), keys(2, -1, 1, "RO access")],
         since: "1.0.0",
         summary: "Run SDIFF, and overwrite the destination key with the result",
-        complexity: "O(N log N) for N members in all keys, including the destination",
+        complexity: "O(N log N) for a total of N members across all keys, including the destination",
         arguments: "destination:key key...",
         ..DEFAULTS
     },

@@ -20,7 +20,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW update")],
         since: "1.2.0",
-        summary: "Assign scores to members, inserting those that are new; flags make the write conditional",
+        summary: "Assign scores to members, inserting the members that are new; options can make the write conditional",
         complexity: "O(M log N) for M members given and a sorted set of N members",
         arguments: "key [condition:<NX|XX>] [comparison:<GT|LT>] [CH] [INCR] score-member:(score:double member)...",
         ..DEFAULTS
@@ -33,7 +33,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
         since: "1.2.0",
-        summary: "Add a number to one member's score; if both sides of a network partition do so, only the later result is kept",
+        summary: "Add a number to one member's score; if the score is changed on both sides of a network partition, only the later result is kept",
         complexity: "O(log N) for N members",
         arguments: "key increment:integer member",
         ..DEFAULTS
@@ -123,7 +123,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
         since: "2.0.0",
-        summary: "Report how many members sort before this one",
+        summary: "Report a member's rank, which is the number of members that sort before it",
         complexity: "O(log N) for N members",
         arguments: "key member [WITHSCORE]",
         ..DEFAULTS
@@ -136,7 +136,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
         since: "2.0.0",
-        summary: "Report how many members sort after this one",
+        summary: "Report a member's reverse rank, which is the number of members that sort after it",
         complexity: "O(log N) for N members",
         arguments: "key member [WITHSCORE]",
         ..DEFAULTS
@@ -150,7 +150,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RO access")],
         since: "1.2.0",
         summary: "Read the members between two ranks, scores or member names, in either direction",
-        complexity: "O(log N + M) for M members returned, out of N",
+        complexity: "O(log N + M) for M members returned and a sorted set of N members",
         arguments: "key start stop [sortby:<BYSCORE|BYLEX>] [REV] [LIMIT offset-count:(offset:integer count:integer)] [WITHSCORES]",
         ..DEFAULTS
     },
@@ -163,7 +163,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RO access")],
         since: "1.2.0",
         summary: "Read the members between two ranks, counting from the highest score",
-        complexity: "O(log N + M) for M members returned, out of N",
+        complexity: "O(log N + M) for M members returned and a sorted set of N members",
         deprecated: Some(Deprecation { since: "6.2.0", replaced_by: "`ZRANGE ... REV`" }),
         arguments: "key start:integer stop:integer [WITHSCORES]",
         ..DEFAULTS
@@ -177,7 +177,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RO access")],
         since: "1.0.5",
         summary: "Read the members between two scores, lowest first",
-        complexity: "O(log N + M) for M members returned, out of N",
+        complexity: "O(log N + M) for M members returned and a sorted set of N members",
         deprecated: Some(Deprecation { since: "6.2.0", replaced_by: "`ZRANGE ... BYSCORE`" }),
         arguments: "key min:double max:double [WITHSCORES] [LIMIT offset-count:(offset:integer count:integer)]",
         ..DEFAULTS
@@ -191,7 +191,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RO access")],
         since: "2.2.0",
         summary: "Read the members between two scores, highest first",
-        complexity: "O(log N + M) for M members returned, out of N",
+        complexity: "O(log N + M) for M members returned and a sorted set of N members",
         deprecated: Some(Deprecation { since: "6.2.0", replaced_by: "`ZRANGE ... BYSCORE REV`" }),
         arguments: "key max:double min:double [WITHSCORES] [LIMIT offset-count:(offset:integer count:integer)]",
         ..DEFAULTS
@@ -205,7 +205,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RO access")],
         since: "2.8.9",
         summary: "Read the members between two member names, in byte order; all scores must be equal",
-        complexity: "O(log N + M) for M members returned, out of N",
+        complexity: "O(log N + M) for M members returned and a sorted set of N members",
         deprecated: Some(Deprecation { since: "6.2.0", replaced_by: "`ZRANGE ... BYLEX`" }),
         arguments: "key min max [LIMIT offset-count:(offset:integer count:integer)]",
         ..DEFAULTS
@@ -219,7 +219,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RO access")],
         since: "2.8.9",
         summary: "Read the members between two member names, in reverse byte order; all scores must be equal",
-        complexity: "O(log N + M) for M members returned, out of N",
+        complexity: "O(log N + M) for M members returned and a sorted set of N members",
         deprecated: Some(Deprecation { since: "6.2.0", replaced_by: "`ZRANGE ... BYLEX REV`" }),
         arguments: "key max min [LIMIT offset-count:(offset:integer count:integer)]",
         ..DEFAULTS
@@ -233,7 +233,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW delete")],
         since: "2.0.0",
         summary: "Delete the members between two ranks, and report how many there were",
-        complexity: "O(M log N) for M members removed, out of N",
+        complexity: "O(M log N) for M members removed and a sorted set of N members",
         arguments: "key start:integer stop:integer",
         ..DEFAULTS
     },
@@ -246,7 +246,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW delete")],
         since: "1.2.0",
         summary: "Delete the members between two scores, and report how many there were",
-        complexity: "O(M log N) for M members removed, out of N",
+        complexity: "O(M log N) for M members removed and a sorted set of N members",
         arguments: "key min:double max:double",
         ..DEFAULTS
     },
@@ -259,7 +259,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW delete")],
         since: "2.8.9",
         summary: "Delete the members between two member names, and report how many there were; all scores must be equal",
-        complexity: "O(M log N) for M members removed, out of N",
+        complexity: "O(M log N) for M members removed and a sorted set of N members",
         arguments: "key min max",
         ..DEFAULTS
     },
@@ -272,7 +272,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW access delete")],
         since: "5.0.0",
         summary: "Take one member, or up to a given number of members, off the low-score end of a sorted set",
-        complexity: "O(M log N) for M members removed, out of N",
+        complexity: "O(M log N) for M members removed and a sorted set of N members",
         arguments: "key [count:integer]",
         ..DEFAULTS
     },
@@ -285,7 +285,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW access delete")],
         since: "5.0.0",
         summary: "Take one member, or up to a given number of members, off the high-score end of a sorted set",
-        complexity: "O(M log N) for M members removed, out of N",
+        complexity: "O(M log N) for M members removed and a sorted set of N members",
         arguments: "key [count:integer]",
         ..DEFAULTS
     },
@@ -297,7 +297,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[counted_keys(1, "RW access delete")],
         since: "7.0.0",
         summary: "Find the first non-empty sorted set among the keys, and take up to COUNT members off one of its ends",
-        complexity: "O(K + M log N) for K keys and M members removed, out of N",
+        complexity: "O(K + M log N) for K keys, M members removed and a sorted set of N members",
         arguments: "numkeys:integer key... where:<MIN|MAX> [COUNT count:integer]",
         ..DEFAULTS
     },
@@ -311,7 +311,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RO access")],
         since: "6.2.0",
         summary: "Pick members of a sorted set uniformly at random, without removing them; a negative count allows repeats",
-        complexity: "O(M log N) for M members returned, out of N",
+        complexity: "O(M log N) for M members returned and a sorted set of N members",
         arguments: "key [options:(count:integer [WITHSCORES])]",
         ..DEFAULTS
     },
@@ -325,7 +325,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RO access")],
         since: "2.8.0",
         summary: "Page through a sorted set with a cursor; a member that exists during the whole scan appears exactly once",
-        complexity: "O(log N + M) per call, for M members examined, out of N",
+        complexity: "O(log N + M) per call, for M members examined and a sorted set of N members",
         arguments: "key cursor:integer [MATCH pattern] [COUNT count:integer]",
         ..DEFAULTS
     },
@@ -337,7 +337,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "OW update"), keys(2, 0, 1, "RO access")],
         since: "6.2.0",
         summary: "Run ZRANGE, and overwrite the destination key with the result",
-        complexity: "O(log N + M log M) for N members in the source, and M members stored or overwritten",
+        complexity: "O(log N + M log M) for N members in the source, where M counts the members that are stored and the destination's previous members",
         arguments: "dst:key src:key min max [sortby:<BYSCORE|BYLEX>] [REV] [LIMIT offset-count:(offset:integer count:integer)]",
         ..DEFAULTS
     },
@@ -349,7 +349,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[counted_keys(1, "RO access")],
         since: "6.2.0",
         summary: "List the members that occur in at least one key, with their scores weighted and aggregated",
-        complexity: "O(N log N) for N members in all keys",
+        complexity: "O(N log N) for a total of N members across all keys",
         arguments: "numkeys:integer key... [WEIGHTS weight:integer...] [AGGREGATE aggregate:<SUM|MIN|MAX>] [WITHSCORES]",
         ..DEFAULTS
     },
@@ -361,7 +361,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "OW update"), counted_keys(2, "RO access")],
         since: "2.0.0",
         summary: "Run ZUNION, and overwrite the destination key with the result",
-        complexity: "O(N log N) for N members in all keys, including the destination",
+        complexity: "O(N log N) for a total of N members across all keys, including the destination",
         arguments: "destination:key numkeys:integer key... [WEIGHTS weight:integer...] [AGGREGATE aggregate:<SUM|MIN|MAX>]",
         ..DEFAULTS
     },
@@ -385,7 +385,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "OW update"), counted_keys(2, "RO access")],
         since: "2.0.0",
         summary: "Run ZINTER, and overwrite the destination key with the result",
-        complexity: "O(N log N) for N members in all keys, including the destination",
+        complexity: "O(N log N) for a total of N members across all keys, including the destination",
         arguments: "destination:key numkeys:integer key... [WEIGHTS weight:integer...] [AGGREGATE aggregate:<SUM|MIN|MAX>]",
         ..DEFAULTS
     },
@@ -396,7 +396,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("readonly movablekeys"),
         keys: &[counted_keys(1, "RO access")],
         since: "7.0.0",
-        summary: "Count the members that all keys have in common, up to LIMIT",
+        summary: "Count the members that all keys have in common, and stop counting at LIMIT",
         complexity: "O(K * M log N) for K keys, with M members in the smallest set and N in the largest",
         arguments: "numkeys:integer key... [LIMIT limit:integer]",
         ..DEFAULTS
@@ -409,7 +409,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[counted_keys(1, "RO access")],
         since: "6.2.0",
         summary: "List the members of the first key that occur in none of the others, in score order",
-        complexity: "O(N log N) for N members in all keys",
+        complexity: "O(N log N) for a total of N members across all keys",
         arguments: "numkeys:integer key... [WITHSCORES]",
         ..DEFAULTS
     },
@@ -421,7 +421,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "OW update"), counted_keys(2, "RO access")],
         since: "6.2.0",
         summary: "Run ZDIFF, and overwrite the destination key with the result",
-        complexity: "O(N log N) for N members in all keys, including the destination",
+        complexity: "O(N log N) for a total of N members across all keys, including the destination",
         arguments: "destination:key numkeys:integer key...",
         ..DEFAULTS
     },
@@ -463,7 +463,7 @@ pub(super) const COMMANDS: &[Command] = &[
         is_barrier: true,
         since: "7.0.0",
         summary: "Like ZMPOP, but wait up to a timeout while all of the keys are empty",
-        complexity: "O(K + M log N) for K keys and M members removed, out of N",
+        complexity: "O(K + M log N) for K keys, M members removed and a sorted set of N members",
         arguments: "timeout:double numkeys:integer key... where:<MIN|MAX> [COUNT count:integer]",
         ..DEFAULTS
     },

@@ -47,7 +47,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RO access")],
         since: "5.0.0",
         summary: "Read the entries between two IDs, oldest first",
-        complexity: "O(log N + M) for M entries returned, out of N",
+        complexity: "O(log N + M) for M entries returned and a stream of N entries",
         arguments: "key start end [COUNT count:integer]",
         ..DEFAULTS
     },
@@ -60,7 +60,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RO access")],
         since: "5.0.0",
         summary: "Read the entries between two IDs, newest first",
-        complexity: "O(log N + M) for M entries returned, out of N",
+        complexity: "O(log N + M) for M entries returned and a stream of N entries",
         arguments: "key end start [COUNT count:integer]",
         ..DEFAULTS
     },
@@ -72,7 +72,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[first_half_after("STREAMS", 1, "RO access")],
         since: "5.0.0",
         summary: "Read the entries after a given ID in each stream, optionally waiting for new entries",
-        complexity: "O(log N + M) per stream, for M entries returned, out of N",
+        complexity: "O(log N + M) per stream, for M entries returned and a stream of N entries",
         arguments: "[COUNT count:integer] [BLOCK milliseconds:integer] STREAMS streams:(key... id...)",
         ..DEFAULTS
     },
@@ -84,7 +84,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[first_half_after("STREAMS", 4, "RO access")],
         since: "5.0.0",
         summary: "Deliver new entries to one consumer of a group, or reread the entries that the consumer has not acknowledged",
-        complexity: "O(M log N) per stream, for M entries returned, out of N; rereading adds O(P) for the group's P pending entries",
+        complexity: "O(M log N) per stream, for M entries returned and a stream of N entries; rereading adds O(P) for the group's P pending entries",
         arguments: "GROUP group-consumer:(group consumer) [COUNT count:integer] [BLOCK milliseconds:integer] [NOACK] STREAMS streams:(key... id...)",
         ..DEFAULTS
     },
@@ -111,7 +111,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW delete")],
         since: "5.0.0",
         summary: "Drop the oldest entries, down to a maximum length or a minimum ID",
-        complexity: "O(M log N) for M entries removed, out of N",
+        complexity: "O(M log N) for M entries removed and a stream of N entries",
         arguments: "key trim:(strategy:<MAXLEN|MINID> [operator] threshold [LIMIT count:integer])",
         ..DEFAULTS
     },
@@ -194,7 +194,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom"),
         keys: &[keys(2, 0, 1, "RW insert")],
         since: "5.0.0",
-        summary: "Register a group that will deliver the entries after a given ID",
+        summary: "Register a consumer group, whose consumers will receive the entries after a given ID",
         complexity: "O(log N) for N entries",
         arguments: "key group id [MKSTREAM] [ENTRIESREAD entries-read:integer]",
         ..DEFAULTS
@@ -206,7 +206,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write"),
         keys: &[keys(2, 0, 1, "RW update")],
         since: "5.0.0",
-        summary: "Rewind or advance the position from which a group delivers",
+        summary: "Rewind or advance the position in the stream from which a group's consumers receive entries",
         complexity: "O(log N) for N entries",
         arguments: "key group id [ENTRIESREAD entries-read:integer]",
         ..DEFAULTS
@@ -268,7 +268,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("readonly"),
         keys: &[keys(2, 0, 1, "RO access")],
         since: "5.0.0",
-        summary: "Show a stream's length, IDs and first and last entry; FULL adds entries, groups and consumers",
+        summary: "Show a stream's length, last generated ID, and first and last entries; FULL adds entries, groups and consumers",
         complexity: "O(G log N) for G groups and N entries; FULL adds O(P + M) for P pending entries and M entries returned",
         arguments: "key [FULL full:([COUNT count:integer])]",
         ..DEFAULTS
@@ -293,7 +293,7 @@ pub(super) const COMMANDS: &[Command] = &[
         tips: &["nondeterministic_output"],
         keys: &[keys(2, 0, 1, "RO access")],
         since: "5.0.0",
-        summary: "Show the pending count and idle time of each consumer in a group",
+        summary: "For each consumer in a group, show its number of pending entries and its idle time",
         complexity: "O(log N + P) for N entries, where P is the number of the group's pending entries plus the number of its consumers",
         arguments: "key group",
         ..DEFAULTS

@@ -112,7 +112,7 @@ pub(super) const COMMANDS: &[Command] = &[
         tips: &["request_policy:multi_shard"],
         keys: &[keys(1, -1, 1, "RO access")],
         since: "1.0.0",
-        summary: "Read several strings, each separately rather than from one snapshot",
+        summary: "Read several strings; each is read separately, so the values are not a consistent snapshot",
         complexity: "O(K) for K keys",
         arguments: "key...",
         ..DEFAULTS
@@ -125,7 +125,7 @@ pub(super) const COMMANDS: &[Command] = &[
         tips: &["request_policy:multi_shard", "response_policy:all_succeeded"],
         keys: &[keys(1, -1, 2, "OW update")],
         since: "1.0.1",
-        summary: "Write several strings in one transaction, whichever nodes store them",
+        summary: "Write several strings in one transaction, even if they are on different nodes",
         complexity: "O(K^2) for K keys, which are written in one transaction",
         arguments: "data:(key value)...",
         ..DEFAULTS
@@ -150,7 +150,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW insert")],
         since: "2.0.0",
         summary: "Extend a string at its end, and report its new length",
-        complexity: "O(B) for a string of B bytes; the first update splits a string of more than 64 KiB into 4 KiB chunks, and later updates rewrite only the chunks that they touch",
+        complexity: "O(B) for a string of B bytes; a string longer than 64 KiB is split into 4 KiB chunks on its first update, after which an update rewrites only the affected chunks",
         arguments: "key value",
         ..DEFAULTS
     },
@@ -172,8 +172,8 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RW update")],
         since: "2.2.0",
-        summary: "Write bytes into a string from an offset on, padding it with zeros as needed",
-        complexity: "O(B) for a string of B bytes; the first update splits a string of more than 64 KiB into 4 KiB chunks, and later updates rewrite only the chunks that they touch",
+        summary: "Write bytes into a string, starting at an offset, and pad the string with zeros as needed",
+        complexity: "O(B) for a string of B bytes; a string longer than 64 KiB is split into 4 KiB chunks on its first update, after which an update rewrites only the affected chunks",
         arguments: "key offset:integer value",
         ..DEFAULTS
     },
@@ -222,7 +222,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
         since: "1.0.0",
-        summary: "Add 1 to a counter; increments on both sides of a network partition all count",
+        summary: "Add 1 to a counter; increments made on both sides of a network partition are all kept",
         arguments: "key",
         ..DEFAULTS
     },
@@ -234,7 +234,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
         since: "1.0.0",
-        summary: "Add a signed integer to a counter; increments on both sides of a network partition all count",
+        summary: "Add a signed integer to a counter; increments made on both sides of a network partition are all kept",
         arguments: "key increment:integer",
         ..DEFAULTS
     },
@@ -246,7 +246,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
         since: "1.0.0",
-        summary: "Subtract 1 from a counter; decrements on both sides of a network partition all count",
+        summary: "Subtract 1 from a counter; decrements made on both sides of a network partition are all kept",
         arguments: "key",
         ..DEFAULTS
     },
@@ -258,7 +258,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
         since: "1.0.0",
-        summary: "Subtract a signed integer from a counter; decrements on both sides of a network partition all count",
+        summary: "Subtract a signed integer from a counter; decrements made on both sides of a network partition are all kept",
         arguments: "key decrement:integer",
         ..DEFAULTS
     },

@@ -23,7 +23,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: 1,
         flags: flags("noscript loading stale skip_slowlog"),
         since: "1.2.0",
-        summary: "Commit the queued commands atomically, whichever nodes store their keys",
+        summary: "Commit the queued commands atomically, even if their keys are on different nodes",
         complexity: "The cost of the queued commands, plus O(K^2) for K keys; conflicts cause retries",
         ..DEFAULTS
     },

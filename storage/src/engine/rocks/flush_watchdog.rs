@@ -1,10 +1,10 @@
 //! Workaround for flush requests that RocksDB loses.
 //!
 //! With `min_write_buffer_number_to_merge` above one, RocksDB loses a flush request that arrives while a
-//! flush of earlier memtables is syncing the closed log files. The running flush consumes the request
-//! (`MemTableList::PickMemtablesToFlush`) but does not write the newer memtables, which then stay in memory
-//! until their number reaches `min_write_buffer_number_to_merge`. If no more writes arrive, a thread that
-//! waits for the flush blocks forever.
+//! flush of earlier memtables is syncing the write-ahead log files that are no longer being written. The
+//! running flush consumes the request (`MemTableList::PickMemtablesToFlush`) but does not write the newer
+//! memtables, which then stay in memory until their number reaches `min_write_buffer_number_to_merge`. If no
+//! more writes arrive, a thread that waits for the flush blocks forever.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
@@ -14,13 +14,14 @@ use rocksdb::{DB, FlushOptions, properties};
 
 use super::int_property;
 
-/// Delay before the first check for a lost flush. The delay doubles after each check. During a long operation
-/// such as a compaction, concurrent writes fill new memtables, which look like a lost flush. Frequent checks
-/// would flush those memtables into many small files.
+/// Delay before the first check for a lost flush request. The delay doubles after each check, because
+/// frequent checks would do harm during a long operation such as a compaction. Concurrent writes then fill
+/// new memtables, and the check cannot tell those from memtables whose flush request was lost. It would flush
+/// them early, into many small files.
 const FIRST_CHECK_DELAY: Duration = Duration::from_millis(100);
 
-/// Runs `work`, which waits for a flush of the row memtables, while a watchdog thread repeats any lost flush
-/// request.
+/// Runs `work`, a function that waits for a flush of the memtables that hold rows. Meanwhile, a watchdog
+/// thread repeats the flush request if RocksDB has lost it.
 pub(super) fn with_flush_watchdog<T>(db: &DB, work: impl FnOnce() -> T) -> T {
     thread::scope(|scope| {
         // `_running` is dropped when `work` returns or unwinds, which stops the watchdog thread.
@@ -63,8 +64,8 @@ mod tests {
     use super::*;
     use rocksdb::Options;
 
-    /// Reproduces the state after a lost flush: too few immutable memtables to merge, so RocksDB does not
-    /// flush them by itself.
+    /// Reproduces the state after a lost flush request: there are immutable memtables, but fewer than
+    /// `min_write_buffer_number_to_merge`, so RocksDB does not flush them by itself.
     #[test]
     fn a_lost_flush_request_is_repeated() {
         let dir = tempfile::tempdir().unwrap();

@@ -4,9 +4,9 @@
 //! Refreshing an existing iterator, so that it sees the latest writes, takes a tenth of that time if no flush
 //! or compaction has happened since its last use. So each reading thread keeps an iterator.
 //!
-//! A pooled iterator keeps the memtables and files that existed at its last use from being freed. So
-//! [`IteratorPool::release_idle`] is called periodically and drops the iterators that were not used since the
-//! previous call.
+//! As long as a pooled iterator exists, RocksDB cannot free the memtables and files that existed when the
+//! iterator was last used. So [`IteratorPool::release_idle`] is called periodically and drops the iterators
+//! that were not used since the previous call.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -19,8 +19,8 @@ use self_cell::self_cell;
 use crate::engine::Tier;
 use crate::error::StorageError;
 
-/// Number of entries in the pool. If there are more threads, several share an entry, and a thread that finds
-/// its entry in use creates a temporary iterator.
+/// Number of entries in the pool. If there are more reading threads than entries, several threads share an
+/// entry, and a thread that finds its entry in use creates a temporary iterator.
 const POOL_SIZE: usize = 16;
 
 self_cell!(
@@ -72,7 +72,7 @@ impl IteratorPool {
             return work(&mut db.raw_iterator_opt(options(self.tier)));
         };
         entry.is_used = true;
-        // A read-only database does not support refreshing.
+        // Refreshing fails if the database is read-only. A new iterator is then created instead.
         let refreshed = entry.pooled.take().and_then(|mut pooled| {
             pooled.with_dependent_mut(|_, iterator| iterator.refresh()).is_ok().then_some(pooled)
         });

@@ -3,9 +3,9 @@
 //!
 //! RocksDB treats a manifest record whose length extends past the end of the file as a torn write. If the
 //! record is in fact complete and only its length field is corrupt, RocksDB silently drops all later records
-//! and deletes the SST files that they name. The checksum tells the two cases apart: if the record is
-//! complete, some prefix of the bytes after its length field matches the checksum. The layout is defined in
-//! RocksDB's `db/log_format.h`: blocks of `{ checksum u32, length u16, type u8, payload }`.
+//! and deletes the SST files that those records list. The checksum tells the two cases apart: if the record
+//! is complete, some prefix of the bytes after its length field matches the checksum. The layout is defined
+//! in RocksDB's `db/log_format.h`: blocks of `{ checksum u32, length u16, type u8, payload }`.
 
 use std::fs;
 use std::path::Path;
@@ -22,7 +22,7 @@ static CRC32C: Crc<u32> = Crc::<u32>::new(&CRC_32_ISCSI);
 pub(super) fn check(dir: &Path) -> Result<(), StorageError> {
     let name = fs::read_to_string(dir.join("CURRENT")).unwrap_or_default();
     let manifest = fs::read(dir.join(name.trim())).unwrap_or_default();
-    // Check only the last block, because RocksDB detects a corrupt length in all the others.
+    // Check only the last block, because RocksDB detects a corrupt length in all earlier blocks.
     let mut rest = manifest.chunks(BLOCK_BYTES).next_back().unwrap_or_default();
     while let Some((&[a, b, c, d, low, high], record)) = rest.split_first_chunk() {
         match record.get(1 + usize::from(u16::from_le_bytes([low, high]))..) {

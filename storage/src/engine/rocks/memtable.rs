@@ -1,12 +1,14 @@
-//! RocksDB options that select the custom row memtable, `storage/memtable/rows.cc`.
+//! RocksDB options that select Gyre's custom memtable for rows, which is implemented in
+//! `storage/memtable/rows.cc`. It sorts rows into *buckets* by the first four bytes of their keys.
 
 use rocksdb::Options;
 
-/// The memtable gets one bucket for this many bytes of its size, which is about one bucket per small row.
+/// The number of buckets is the memtable's size divided by this value, which gives about one bucket per small
+/// row.
 const BUCKET_BYTES: usize = 256;
 
-/// Options for the memtable of `storage/memtable/rows.cc`, sized for `bytes`. The database must not allow
-/// concurrent memtable writes.
+/// Options for the memtable of `storage/memtable/rows.cc`, with enough buckets for a memtable of `bytes`
+/// bytes. The database must not allow concurrent memtable writes.
 ///
 /// The memtable is designed for keys whose first four bytes are uniformly distributed. It also orders any
 /// other keys correctly, but is then only as fast as a skip list.
@@ -15,7 +17,7 @@ const BUCKET_BYTES: usize = 256;
     reason = "the memtable is statically linked, so its option string always parses"
 )]
 pub(super) fn bucketed_memtable_options(bytes: usize) -> Options {
-    // The memtable rounds this up to a power of two.
+    // The memtable rounds the number of buckets up to a power of two.
     let buckets = bytes / BUCKET_BYTES;
     Options::default()
         .get_options_from_string(format!("memtable_factory={{id=GyreRows;buckets={buckets}}}"))
@@ -53,7 +55,8 @@ mod tests {
         iterator.item().map(|(key, value)| (key.to_vec(), value.to_vec()))
     }
 
-    /// All entries, iterated forward and backward.
+    /// Reads all entries twice, once by iterating forward and once by iterating backward. Returns both lists
+    /// in ascending order.
     fn forward_and_backward(db: &DB) -> [Vec<(Vec<u8>, Vec<u8>)>; 2] {
         let mut iterator = db.raw_iterator();
         let mut forward = Vec::new();
@@ -143,8 +146,9 @@ mod tests {
     const WRITERS: u32 = 4;
     const KEYS_PER_WRITER: u32 = 50_000;
 
-    /// The key that `writer` puts in its write `number`. Half of the keys share one bucket, so that the
-    /// memtable converts that bucket to a skip list while it is being read. The other keys are scattered.
+    /// The key that the thread `writer` writes in iteration `number` of its loop. Half of the keys share one
+    /// bucket, so that the memtable converts that bucket to a skip list while it is being read. The other
+    /// keys are spread over all buckets.
     fn key_of(writer: u32, number: u32) -> Vec<u8> {
         let mixed = (number * WRITERS + writer).wrapping_mul(0x9e37_79b1);
         let position = if number.is_multiple_of(2) { 7 } else { mixed };

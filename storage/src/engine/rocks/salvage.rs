@@ -4,12 +4,13 @@
 //! only a compaction deletes files, and a compaction must read them first. So a new database is built next to
 //! the corrupt one, which continues to serve reads and writes:
 //!
-//! 1. Metadata records, hints and the transaction log are copied completely, or the salvage fails. All
-//!    readable rows are copied; the ranges of ring positions that contain unreadable rows are called *gaps*.
-//!    Derived data (the expiry index and the Merkle trees) is rebuilt.
-//! 2. If other replicas have the rows, gaps are left empty, because the surviving rows may be older than the
-//!    lost ones. Otherwise, gaps are filled with those surviving rows. To read them, the salvage creates a
-//!    checkpoint of the database and runs `DB::repair` on it, which removes the unreadable files.
+//! 1. Metadata records, hints and the records of unfinished transactions are copied. If any of them is
+//!    unreadable, the salvage fails. All readable rows are copied; the ranges of ring positions that contain
+//!    unreadable rows are called *gaps*. Derived data (the expiry index and the Merkle trees) is rebuilt.
+//! 2. A gap may also contain rows that have survived in intact files. If other replicas have the data, gaps
+//!    are left empty, because the surviving rows may be older than the lost ones. If there are no other
+//!    replicas, gaps are filled with the surviving rows. To read those rows, the salvage creates a checkpoint
+//!    of the database and runs `DB::repair` on the checkpoint, which removes its unreadable files.
 //! 3. Writes made in the meantime are replayed from the write-ahead log into the copy. Reads and writes are
 //!    blocked during the final replay, and then the files are swapped ([`swap`]).
 
@@ -38,8 +39,8 @@ const COPY: &str = "copy";
 const REPAIRED: &str = "rest";
 /// Approximate size of the batches in which entries are copied.
 const BATCH_BYTES: usize = 256 << 10;
-/// Number of log replay passes before the final, blocking one. Each pass replays only the writes made during
-/// the previous one, so the final pass is short.
+/// How many times the write-ahead log is replayed into the copy before the final pass, which blocks reads and
+/// writes. Each pass replays only the writes made during the previous pass, so the final pass is short.
 const REPLAY_PASSES: usize = 3;
 
 /// The replacement for a corrupt database, while it is being built.
@@ -66,7 +67,7 @@ impl RocksEngine {
                 detail: format!("salvage needs {} MiB of free space", needed >> 20),
             });
         }
-        // A compaction that hits the corruption would stop all writes.
+        // A compaction that reads a corrupt block would stop all writes.
         source.set_options(&[("disable_auto_compactions", "true")]).map_err(storage_error)?;
         // Retain the log files until they have been replayed.
         source.disable_file_deletions().map_err(storage_error)?;
@@ -77,7 +78,8 @@ impl RocksEngine {
                 copy.take().map_or(Ok(()), |copy| self.install_copy(copy, final_batch))
             })
         });
-        // Errors of this cleanup are ignored, because it is repeated when the node restarts.
+        // Errors in the following cleanup are ignored, because the cleanup is repeated when the node
+        // restarts.
         if let Some(source) = weak_source.upgrade() {
             let _ = source.enable_file_deletions();
         }
@@ -85,7 +87,7 @@ impl RocksEngine {
         result
     }
 
-    /// Builds the copy, and returns it with the gaps.
+    /// Builds the copy. Returns the copy and the list of gaps.
     fn copy(
         &self,
         source: Arc<DB>,
@@ -133,7 +135,7 @@ impl RocksEngine {
 }
 
 impl SalvageCopy {
-    /// Copies all of `column_family`, or fails.
+    /// Copies every entry of `column_family`. Fails if any entry is unreadable.
     fn copy_family(&self, column_family: Family) -> Result<(), StorageError> {
         let mut entries = self.source.raw_iterator_cf(&family(&self.source, column_family)?);
         let mut batch = Batch::default();
@@ -163,16 +165,17 @@ impl SalvageCopy {
     }
 
     /// Removes the keys at the first ring position of each gap, because only some of their rows may have been
-    /// copied. A long string is stored in several entries (*parts*). If its row were kept while a part is
-    /// missing, the replica would appear to be up to date, so anti-entropy would never repair the string.
+    /// copied. For example, a long string is stored as a row and several further entries (*parts*). If the
+    /// row were kept although a part is missing, the replica would appear to be up to date, so anti-entropy
+    /// would never repair the string.
     fn remove_partial_keys(&self, gaps: &[PrefixRange]) -> Result<(), StorageError> {
         let mut batch = WriteBatch::default();
         gaps.iter().for_each(|gap| batch.delete_range(start_of(gap.from), start_of(gap.from + 1)));
         self.target.write_opt(batch, &self.options).map_err(storage_error)
     }
 
-    /// Flushes the copy's memtables, so that little of its write-ahead log must be replayed when it is
-    /// opened.
+    /// Flushes the copy's memtables, so that little of its write-ahead log must be replayed when the copy is
+    /// opened again.
     fn flush(&self) -> Result<(), StorageError> {
         let flush = |column_family| {
             self.target.flush_cf(&family(&self.target, column_family)?).map_err(storage_error)
@@ -233,8 +236,8 @@ fn expiry_entry(row_key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Visits every readable row in `range`. Returns the gaps: ranges that cover the position prefixes (the first
-/// four bytes of the row keys) of all unreadable rows. Of the keys at the first prefix of a gap, some rows
-/// may already have been visited.
+/// four bytes of the row keys) of all unreadable rows. A gap begins at the last prefix that was read before
+/// the error, so some rows with that prefix may have been visited.
 fn for_each_readable_row(
     db: &DB,
     range: PrefixRange,
@@ -281,8 +284,8 @@ fn end_of_gap(db: &DB, start: u64) -> Result<u64, StorageError> {
     Ok(end)
 }
 
-/// An iterator over the rows from `prefix` on. Discard it after its first error, because its later seeks may
-/// fail even where the data is intact.
+/// An iterator over the rows from `prefix` on. The caller must discard the iterator after its first error,
+/// because later seeks with the same iterator may fail even where the data is intact.
 fn rows_from(db: &DB, prefix: u64) -> DBRawIterator<'_> {
     let mut options = ReadOptions::default();
     options.set_total_order_seek(true);

@@ -29,14 +29,15 @@ pub(super) fn remove_scratch(dir: &Path) -> Result<(), StorageError> {
     }
 }
 
-/// Commits to replacing the database in `dir` with the one in `copy`, which must be on stable storage. If
-/// this first step fails, `dir` is unchanged. [`complete_pending`] performs the remaining steps.
+/// Begins to replace the database in `dir` with the one in `copy`, which must already be on stable storage.
+/// If this first step fails, `dir` is unchanged. If it succeeds, the replacement can no longer be canceled.
+/// [`complete_pending`] performs the remaining steps.
 pub(super) fn begin(dir: &Path, copy: &Path) -> Result<(), StorageError> {
     fs::rename(copy, dir.join(COMPLETE)).map_err(|error| path_error(copy, &error))
 }
 
-/// Completes a replacement begun by this process or by one that was killed. Must be called before `dir` is
-/// opened.
+/// Completes the pending replacement, if there is one. It may have been begun by this process, or by an
+/// earlier process that was killed. Must be called before `dir` is opened.
 pub(super) fn complete_pending(dir: &Path) -> Result<(), StorageError> {
     finish(dir).map_err(|error| path_error(dir, &error))
 }

@@ -1,4 +1,5 @@
-//! RocksDB configuration. See `docs/decisions` and `storage/benches` for the measurements behind it.
+//! RocksDB configuration. See `docs/decisions` and `storage/benches` for the measurements on which these
+//! settings are based.
 
 use std::ffi::CStr;
 
@@ -15,25 +16,27 @@ use crate::flush_version::FlushVersions;
 use crate::options::{Memtable, StoreOptions};
 use crate::superseded::SupersededFilter;
 
-/// Bloom filter bits per key, for a false positive rate of about 0.1%. A false positive costs a disk read for
-/// an absent key, and a read checks several files. In a measurement with 10 bits per key, one in fifteen
-/// `INCR` commands that created a counter caused a disk read.
+/// Bloom filter bits per key, for a false positive rate of about 0.1%. The rate must be low, because a read
+/// checks the filters of several files, and a false positive in any of them causes a useless disk read. In a
+/// measurement with only 10 bits per key, one in fifteen `INCR` commands on a nonexistent key caused such a
+/// disk read.
 const BLOOM_BITS: f64 = 15.0;
 /// Memtable size for rarely written column families.
 const SMALL_MEMTABLE_BYTES: usize = 4 << 20;
 /// The write buffer for rows is split into at most this many small memtables, which are merged when they are
-/// flushed. An insert then searches a structure that fits in the CPU cache, while the SST file is as large as
-/// with a single memtable. The cost is that RocksDB starts a new write-ahead log file for each memtable.
+/// flushed. An insert then searches a structure that fits in the CPU cache, and yet a flush writes as large
+/// an SST file as it would with a single large memtable. The cost is that RocksDB starts a new write-ahead
+/// log file for each memtable.
 const MEMTABLES_PER_FLUSH_MAX: usize = 32;
 /// Minimum size of each of those small memtables.
 const ROW_MEMTABLE_BYTES_MIN: usize = 1 << 20;
 /// RocksDB blocks writes when the unflushed row memtables reach this multiple of
 /// [`StoreOptions::memtable_bytes`].
 pub(super) const FLUSHES_WAITING_MAX: usize = 3;
-/// The numbers of level-0 files that trigger a compaction, a write slowdown, and a write stop. More files
-/// mean fewer compactions, each of which rewrites about as much existing data as the level-0 files hold (or
-/// the whole data set, if it is smaller). But more files also slow down reads, which check one Bloom filter
-/// per file.
+/// The numbers of level-0 files that trigger a compaction, a write slowdown, and a write stop. Allowing more
+/// files means fewer compactions. That saves work, because each compaction also rewrites data of the next
+/// level: about as much as the level-0 files hold, or the whole data set if that is smaller. But more files
+/// slow down reads, which check one Bloom filter per file.
 const LEVEL0_FILES: [i32; 3] = [8, 24, 48];
 /// The fraction of a memtable used for its Bloom filter: about 20 bits per 100-byte row.
 const MEMTABLE_BLOOM_RATIO: f64 = 0.02;
@@ -42,9 +45,10 @@ const MEMTABLE_BLOOM_RATIO: f64 = 0.02;
 const DELETIONS_WINDOW: usize = 4_096;
 const DELETIONS_TRIGGER: usize = 2_048;
 const BLOCK_BYTES: usize = 8 << 10;
-/// LZ4 for level 0 and the base level (the level into which level 0 is compacted). These two levels hold all
-/// of a small data set, and every compaction of level 0 rewrites them. Zstd for the larger levels, where data
-/// stays longer and space matters more than CPU time.
+/// The compression algorithm of each level. Level 0 and the base level (the level into which level 0 is
+/// compacted) use LZ4. If the data set is small, these two levels hold all of it, and every compaction of
+/// level 0 rewrites them, so compression must be fast. The larger levels use Zstd, because data stays there
+/// longer and space matters more than CPU time.
 const COMPRESSION: [DBCompressionType; 3] =
     [DBCompressionType::Lz4, DBCompressionType::Lz4, DBCompressionType::Zstd];
 /// Each time RocksDB has written this many bytes to a file, it asks the OS to start writing them to disk, so
@@ -99,11 +103,12 @@ impl Tuning {
             .set_max_bytes_for_level_base(self.memtable_bytes as u64 * LEVEL0_FILES[0].unsigned_abs() as u64);
         options.set_target_file_size_base(self.memtable_bytes as u64);
         // A row key begins with its position prefix (the slot and 18 bits of the Redis key's hash), which has
-        // a fixed length and is nearly unique per Redis key. So a Bloom filter on that prefix works like a
-        // filter on the whole Redis key, whose extraction would need a callback into Rust.
+        // a fixed length and is rarely the same for two Redis keys. So a Bloom filter on that prefix works
+        // almost as well as a filter on the whole Redis key. Extracting the whole Redis key from a row key
+        // would need a callback from RocksDB into Rust.
         options.set_prefix_extractor(SliceTransform::create_fixed_prefix(PREFIX_BYTES));
-        // Most reads of a key that is not in the row cache do not find it in a given memtable. The memtable's
-        // Bloom filter saves those reads the scan of a bucket.
+        // A read that misses the row cache searches the memtables, and most of them do not contain the key.
+        // With a Bloom filter, the read can rule out such a memtable without scanning a bucket.
         options.set_memtable_prefix_bloom_ratio(MEMTABLE_BLOOM_RATIO);
         options.set_compaction_filter_factory(FilterFactory(self.flush_versions.clone()));
         options
@@ -153,7 +158,8 @@ fn database(options: &StoreOptions) -> Options {
     database.set_max_open_files(saturating_i32(options.open_sst_files_max));
     // The custom memtable supports only one writer at a time.
     database.set_allow_concurrent_memtable_write(options.memtable == Memtable::SkipList);
-    // A crash or power failure can tear only the tail of the log. Any other invalid record is corruption.
+    // A crash or power failure can leave a partly written record only at the end of the write-ahead log. Any
+    // other invalid record is corruption.
     database.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
     // A write-ahead log file is deleted only once every column family has flushed the writes in it. This
     // limit forces a flush, so that a rarely written family does not keep old log files forever.
@@ -168,7 +174,8 @@ fn saturating_i32(number: usize) -> i32 {
     i32::try_from(number).unwrap_or(i32::MAX)
 }
 
-/// Creates a filter for each compaction, with the flush versions current at that time.
+/// Creates a filter for each compaction. The filter drops superseded rows, and rows that `FLUSHDB` has
+/// deleted according to the flush versions at the start of the compaction.
 struct FilterFactory(FlushVersions);
 
 impl CompactionFilterFactory for FilterFactory {

@@ -52,7 +52,7 @@ fn cached_keys_are_counted_without_reading_a_row() {
     let store = open(&disk, 8 << 20);
     let reads = disk.rows_read();
     // Commit one key at a time. The row cache hashes keys into groups, and if several keys of a batch fall
-    // into the same group, it caches only one of them.
+    // into the same group, only one of those keys is cached.
     let one = |key| key..key + 1;
     (0..3_000).for_each(|key| set(&store, one(key), 1));
     (0..2_000).for_each(|key| set(&store, one(key), 2));
@@ -81,7 +81,8 @@ fn a_slot_counted_while_the_clock_was_ahead_is_counted_again() {
     assert_eq!(key_count(&store), 2);
 }
 
-/// Rows may arrive in any order: here a counter based on the second tombstone arrives before that tombstone.
+/// Rows may arrive in any order: here the key is deleted twice, and a counter cell that is based on the
+/// second tombstone arrives before that tombstone.
 #[test]
 fn a_counter_is_not_counted_until_its_base_register_arrives() {
     let store = open(&MemoryDisk::new(), 8 << 20);
@@ -149,7 +150,7 @@ fn the_key_filter_of_a_new_store_identifies_absent_keys() {
 }
 
 #[test]
-fn first_row_of_a_key_is_cached_whatever_its_cell() {
+fn a_new_key_is_cached_even_if_its_first_row_is_a_counter_row() {
     let store = Store::in_memory();
     commit(&store, 0..10, 1, Cell::Counter { actor: 7 }, Body::Counter { base: Version::ZERO, sum: 1 });
     assert!((0..10).all(|key| exists(&store, key)));
@@ -163,7 +164,8 @@ fn a_reopened_store_rebuilds_its_counts_and_key_filter_incrementally() {
     let store = open(&disk, 8 << 20);
     assert!(!store.is_key_filter_complete() && !exists(&store, 200));
     assert_eq!(store.stats().cache_absent, 0);
-    // Write a key during the recount, before or after the scan's position.
+    // Write a new key after each step of the recount. Some of these keys fall into slots that the scan has
+    // already passed, and others into slots that it has yet to reach.
     let mut steps = 1;
     while store.recount_step(NOW, 7).unwrap() {
         set(&store, 1_000 + steps..1_001 + steps, 2);
@@ -197,7 +199,8 @@ fn the_key_filter_stays_incomplete_if_there_are_too_many_keys() {
 /// An operation on the store.
 #[derive(Clone, Copy, Debug)]
 enum Event {
-    /// Writes a tombstone, a value, an expiring value or a counter row, depending on `kind`.
+    /// Writes a row of the given `kind`: 0 is a tombstone, 1 a counter row, 2 a value, and anything higher a
+    /// value that expires after `expiry` milliseconds.
     Write {
         db: u8,
         key: u8,
@@ -214,7 +217,7 @@ enum Event {
         ago: u64,
     },
     /// Runs tombstone GC: removes the keys that the previous `Purge` hid, then hides the keys that were dead
-    /// `ago` events earlier.
+    /// (deleted or expired) `ago` events earlier.
     Purge {
         ago: u64,
     },

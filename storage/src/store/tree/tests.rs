@@ -44,8 +44,8 @@ fn check(store: &Store, steps: &[Step]) {
     }
 }
 
-/// One step of a thread. The first three belong to the commit with the given index, and the others to the
-/// hashing thread.
+/// One step of a thread. `Begin`, `Write` and `Done` belong to the commit with the given index. The remaining
+/// steps belong to the hashing thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Begin(usize),
@@ -58,8 +58,8 @@ enum Step {
     Store,
 }
 
-/// The state of two commits, each with one row per segment, and of the thread that rehashes the dirty
-/// segments.
+/// The state of two commits and of the thread that rehashes the dirty segments. Each commit writes one row to
+/// each of the two segments of [`KEYS`].
 struct World<'a> {
     store: &'a Store,
     commits: Vec<(Batch, Option<PendingMarks<'a>>)>,
@@ -128,7 +128,7 @@ fn interleavings(threads: &[&[Step]]) -> Vec<Vec<Step>> {
     found
 }
 
-/// A disk on which the first segment is hashed and the second is dirty.
+/// A disk on which the first of the two segments of [`KEYS`] is clean, and the second is dirty.
 fn initial_disk() -> MemoryDisk {
     let disk = MemoryDisk::new();
     let store = open(&disk);
@@ -145,9 +145,9 @@ fn initial_disk() -> MemoryDisk {
     disk
 }
 
-/// Runs `steps` on a new disk, and checks the Merkle trees. If `surviving` is given, a power failure that
-/// keeps only that many unsynced batches precedes the check. Returns the number of unsynced batches after the
-/// steps, or `None` if this interleaving would block.
+/// Runs `steps` on a new disk, and checks the Merkle trees. If `surviving` is given, a power failure is
+/// simulated before the check, and only that many unsynced batches survive it. Returns the number of unsynced
+/// batches after the steps, or `None` if this interleaving would block.
 fn run(steps: &[Step], surviving: Option<usize>) -> Option<usize> {
     let disk = initial_disk();
     let store = open(&disk);
@@ -203,7 +203,7 @@ fn no_interleaving_or_crash_makes_the_tree_miss_a_row() {
 }
 
 #[test]
-fn generation_ends_only_after_its_commits() {
+fn ending_a_generation_waits_for_its_commits_to_finish() {
     let store = Store::in_memory();
     let mut batch = store.batch();
     batch.push(&row(KEYS[0], 1));
@@ -228,7 +228,7 @@ fn generation_ends_only_after_its_commits() {
 }
 
 #[test]
-fn a_flush_during_hashing_makes_the_slot_dirty_again() {
+fn digests_are_discarded_if_a_flush_version_advances_during_hashing() {
     let store = Store::in_memory();
     for key in KEYS {
         let mut batch = store.batch();

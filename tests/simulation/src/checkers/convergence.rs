@@ -19,7 +19,8 @@ pub struct ConvergenceCounts {
 }
 
 impl Checkers {
-    /// Checks the final state of `key`. `record` is the result of a read at ALL.
+    /// Checks the final state of `key`. `record` is the result of a read at ALL, and `wall` is the wall-clock
+    /// time of that read.
     pub(crate) fn check_final_state(
         &self,
         key: usize,
@@ -44,7 +45,7 @@ impl Checkers {
             let value = counter_value(record).unwrap_or(i64::MIN);
             ensure!(
                 (checker.acknowledged.counter_value..=checker.requested_sum).contains(&value),
-                "counter {key} ended as {value}; {} was acknowledged, {} was requested",
+                "counter {key} ended as {value}, outside the range from {} (acknowledged) to {} (requested)",
                 checker.acknowledged.counter_value,
                 checker.requested_sum
             );
@@ -91,8 +92,8 @@ pub(crate) fn normalize(record: &Record, key: KeyRef<'_>) -> Record {
     let base = record.base();
     let superseded_actors: Vec<u64> =
         record.counters().filter(|cell| cell.base < base).map(|cell| cell.actor).collect();
-    // The tombstones of elements are dropped for the same reason, and so is the expiry of a collection that
-    // has no live elements.
+    // Replicas may also legitimately differ in the tombstones of elements, and in the expiry of a collection
+    // that has no live elements, so those rows are dropped too.
     let elements = record.elements().filter(|elements| elements.kind().is_some());
     let mut builder = gyre_storage::RecordBuilder::default();
     for row in record.rows(key) {

@@ -1,9 +1,10 @@
-//! Checks that a member of a set or queue (a list that clients push to and pop from) stays until a client
-//! removes it, and is never resurrected afterward (invariant 13 of `docs/simulation.md`).
+//! Checks that a member of a set or queue (a list that clients push to and pop from) stays in the collection
+//! until a client removes it, and is never resurrected afterward (invariant 13 of `docs/simulation.md`).
 //!
 //! Each member contains the *tag* (the unique number) of the operation that adds it, so no member is added
 //! twice. The checker identifies a member by that tag. What a read must observe depends on which earlier
-//! operations its quorum overlaps with, as it does for all other kinds of keys (see `quorum.rs`).
+//! operations had a quorum that overlaps the read's quorum. The same rule applies to all other kinds of keys
+//! (see `quorum.rs`).
 //!
 //! Only the reply of a pop identifies the member that it removed. A pop without a reply may have removed any
 //! member or none, so the number of missing members must not exceed the number of such pops.
@@ -65,9 +66,9 @@ pub(crate) struct ElementChecker {
     by_holder_count: Vec<ElementLowerBound>,
     /// Operations acknowledged at any level. The final state must reflect them.
     acknowledged: ElementLowerBound,
-    /// Operations that at least two nodes had stored at the time of the acknowledgment.
+    /// Operations that were stored on at least two nodes at the time of their acknowledgment.
     durable: ElementLowerBound,
-    /// Like `durable`, minus the operations that one of the two nodes has since lost.
+    /// The operations of `durable` that at least two nodes still hold, despite any data loss since then.
     on_two_nodes: ElementLowerBound,
 }
 
@@ -107,14 +108,14 @@ impl ElementChecker {
         }
     }
 
-    /// The lower bound for a read that queries `replicas_needed` replicas.
+    /// The additions and removals that a read must observe if it queries `replicas_needed` replicas.
     pub(crate) fn lower_bound(&self, replicas_needed: usize) -> ElementLowerBound {
         let index = self.by_holder_count.len().checked_sub(replicas_needed);
         index.and_then(|at| self.by_holder_count.get(at)).cloned().unwrap_or_default()
     }
 
     /// Checks that a completed read may return `record`. `holder_count` is the number of replicas that are
-    /// now known to hold the read's result, or `None` if the read guarantees nothing to later operations.
+    /// now known to hold the read's result, or `None` if later operations need not observe that result.
     pub(crate) fn check_read(
         &mut self,
         operation: &Operation,
@@ -196,7 +197,7 @@ impl ElementChecker {
     }
 
     /// Handles data loss on a replica. `replica_records` holds the key's record on each of its replicas after
-    /// the loss. `node_records` holds its record on every node of the cluster, including fallbacks.
+    /// the loss. `node_records` holds the key's record on every node of the cluster, including fallbacks.
     pub(crate) fn handle_data_loss(
         &mut self,
         replica_records: &[Record],
@@ -223,7 +224,7 @@ impl ElementChecker {
             let is_present =
                 |member: &u64| node_records.iter().any(|record| has_seen(record, *member, element_ids));
             self.check_lost(lower_bound, is_present).map_err(|message| {
-                format!("data loss on one node lost writes that two nodes had acknowledged: {message}")
+                format!("writes that two nodes had acknowledged are gone after a node lost data: {message}")
             })?;
         }
         self.acknowledged.retain_replicated(node_records, 1, element_ids);
@@ -273,7 +274,7 @@ impl ElementChecker {
         let in_doubt = self.pops_in_doubt.len();
         ensure!(
             lost.len() <= in_doubt,
-            "members {lost:?} are lost: no client removed them, and only {in_doubt} pops are in doubt"
+            "members {lost:?} are lost: no client removed them, and only {in_doubt} pops have no reply"
         );
         Ok(())
     }

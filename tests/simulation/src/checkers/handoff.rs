@@ -1,8 +1,9 @@
-//! Checks hinted handoff: once hints are replayed, every replica has each acknowledged row, without read
-//! repair (the part of invariant 6 in `docs/simulation.md` that holds without anti-entropy).
+//! Checks hinted handoff: once all hints are delivered, every replica must have each acknowledged row,
+//! without the help of read repair. This is the part of invariant 6 (convergence) in `docs/simulation.md`
+//! that holds even without anti-entropy.
 //!
 //! Only the newest row of each key is checked. A row is exempt from the check if its hint may have been lost
-//! in one of the following ways, which only anti-entropy can repair:
+//! in one of the following ways, because only anti-entropy can then deliver the row:
 //!
 //! - The row's coordinator stopped before it could detect which replicas had not responded.
 //! - A request that asked another node to store the hint was lost.
@@ -21,7 +22,8 @@ use crate::node::{Node, Process, node_id};
 use crate::plan::RunPlan;
 use crate::queue::{Micros, SECOND};
 
-/// For this long after a row is created, its coordinator may still have to create hints for it.
+/// The longest time that a coordinator may take to create the hints for a row, counted from the start of the
+/// write.
 const HINT_CREATION_TIME_MAX: Micros = 10 * SECOND;
 
 /// A hint that is not stored yet, because it is still in a message or in an uncommitted batch.
@@ -42,10 +44,10 @@ pub(crate) struct HandoffChecker {
     exempt_rows: BTreeSet<(usize, Version)>,
     /// For each time that a node's process stopped, the index of the node and the time.
     stops: Vec<(usize, Micros)>,
-    /// When a machine last lost rows, or hints last expired.
+    /// The most recent time at which a machine lost rows or a hint expired.
     lost_at: Option<Micros>,
-    /// Whether a failing disk kept a node from deleting the rows that it held as a fallback, after it had
-    /// removed the hint for them.
+    /// Whether a disk failure may have left orphaned rows on a fallback. This happens if the fallback deletes
+    /// a hint, but then fails to delete the rows that it held for that hint.
     has_orphaned_rows: bool,
 }
 
@@ -102,9 +104,10 @@ impl HandoffChecker {
     }
 
     /// Checks that every fallback, when it deleted a hint, also deleted the rows that it held for that hint.
-    /// A fallback may keep a record that has a counter or sibling cell of its own, because it needs that cell
-    /// to compute its next write. The check is skipped once a process has stopped, a hint has expired or a
-    /// disk has rejected a write: in those cases, tombstone GC finds the orphaned rows later.
+    /// A fallback may keep a record that contains a counter or sibling cell that the fallback itself has
+    /// written, because the fallback computes its next write to the key from that cell. The check is skipped
+    /// once a process has stopped, a hint has expired or a disk has rejected a write: in those cases,
+    /// tombstone GC finds the orphaned rows later.
     pub(crate) fn check_fallback_rows_deleted(&self, nodes: &[Node], ring: &Ring) -> Verdict {
         if !self.stops.is_empty() || self.lost_at.is_some() || self.has_orphaned_rows {
             return Ok(());

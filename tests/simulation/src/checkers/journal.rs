@@ -1,9 +1,9 @@
 //! A journal of every row ever created. Checks that no row is fabricated or mutated, that no version is
-//! assigned twice, and that a node's versions exceed those that it has previously assigned, or returned to a
-//! client.
+//! assigned twice, and that a node's versions exceed all versions that the node has previously assigned or
+//! has returned to a client.
 //!
-//! Each operation has a unique number, its *tag*. To show who wrote a value, the operation includes a
-//! *marker* in it, which is the text `#<tag>;`.
+//! Each operation has a unique number, its *tag*. Every value that an operation writes contains the text
+//! `#<tag>;`, called a *marker*, which tells the checkers which operation wrote the value.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,13 +19,14 @@ use crate::plan::RunPlan;
 use crate::queue::{Micros, SECOND};
 use crate::random::mix;
 
-/// How far the clock mark, the persisted upper bound of a node's clock, may be ahead of the newest row. A
-/// restarted clock resumes from the mark.
+/// How far a node's *clock mark* may be ahead of the timestamp of its newest row. The clock mark is an upper
+/// bound on the node's hybrid logical clock. It is persisted, and the clock resumes from it after a restart.
 const CLOCK_MARK_LEAD_MS: u64 = 400;
 
-/// No operation may write this long after its client received the outcome. The limit allows for two delays.
-/// First, a primary may start a forwarded operation as late as the deadline that the forwarding node has set,
-/// and the clocks of the two nodes may differ. Second, the operation may then run until its own timeout.
+/// The longest time after its client has received `-TIMEOUT` at which an operation may still write a row. The
+/// limit allows for two delays. First, a primary may start a forwarded operation as late as the deadline that
+/// the forwarding node has set, and the clocks of the two nodes may differ. Second, the operation may then
+/// run until its own timeout.
 const LATE_WRITE_DELAY_MAX: Micros = 8 * SECOND;
 
 /// The journal entry of a row.
@@ -41,9 +42,9 @@ struct JournalEntry {
 struct KeyRows {
     /// The entry of each row, by its cell and version.
     rows: BTreeMap<(Cell, Version), JournalEntry>,
-    /// For each operation, the lowest version of a row whose value ends with the operation's marker. There
-    /// are two such rows if one node's compare-and-set was not accepted, and another node executed the
-    /// operation instead.
+    /// For each operation, the lowest version among the rows in which the last marker is that operation's. An
+    /// operation has two such rows if one node's compare-and-set was not accepted, and another node executed
+    /// the operation instead.
     versions_by_tag: BTreeMap<u64, Version>,
     /// The dot (the unique ID in a dotted version vector) of the sibling that each operation wrote.
     dots: BTreeMap<u64, Dot>,
@@ -56,7 +57,8 @@ struct KeyRows {
 /// The journal of all rows that were created in a run, by key.
 pub(crate) struct Journal {
     keys: Vec<KeyRows>,
-    /// For each node and key, the greatest version that the node has assigned or returned since it started.
+    /// For each node and key, the greatest version that the node has assigned, or has returned to a client,
+    /// since the node started.
     known_versions: BTreeMap<(usize, usize), Version>,
     /// For each node and key, the greatest version that the node has assigned and acknowledged, across
     /// restarts.
@@ -67,7 +69,8 @@ pub(crate) struct Journal {
     reserved: BTreeSet<(usize, Version)>,
     violation: Option<String>,
     rows_created: u64,
-    /// The flush versions, each of which acts as a tombstone for all keys.
+    /// The versions of all flushes (`FLUSHDB`). Each acts as a tombstone for all keys of the flushed
+    /// database.
     flush_versions: BTreeSet<Version>,
     /// The end time of each operation with an unknown outcome, by tag.
     in_doubt: BTreeMap<u64, Micros>,
@@ -141,7 +144,7 @@ impl Journal {
         self.rows_created += 1;
         let rows = &mut self.keys[key];
         rows.rows.insert(id, journal_entry(row));
-        // A patch is a row that changes several elements. Record each of them as a row of its own.
+        // A patch is a row that changes several elements. Record each element as a row of its own.
         if let (Cell::Patch, Body::Value(patch)) = (row.cell, row.body) {
             for PatchedElement { id, version, content } in
                 Patch::read(patch, row.version).expect("a sent patch is well-formed")
@@ -189,12 +192,13 @@ impl Journal {
             && self.flush_versions.contains(&row.version)
     }
 
-    /// The dots of all siblings of a key, by the operations that wrote them.
+    /// The dots of all siblings of a key, each indexed by the tag of the operation that wrote the sibling.
     pub(crate) fn dots(&self, key: usize) -> &BTreeMap<u64, Dot> {
         &self.keys[key].dots
     }
 
-    /// The IDs of a key's current and former elements, by the operations that added them.
+    /// The IDs of a key's current and former elements, each indexed by the tag of the operation that added
+    /// the element.
     pub(crate) fn element_ids(&self, key: usize) -> &BTreeMap<u64, ElementId> {
         &self.keys[key].element_ids
     }
@@ -269,14 +273,14 @@ impl Journal {
         self.known_versions.extend(self.acknowledged.iter().filter(|((owner, _), _)| *owner == node));
     }
 
-    /// Records that a node has lost its unsynced data, which may include the persisted upper bound of its
-    /// clock.
+    /// Records that a node has lost its unsynced data, which may include its clock mark (the persisted upper
+    /// bound of its clock). The node's new versions then need not exceed its earlier ones.
     pub(crate) fn record_clock_mark_loss(&mut self, node: usize) {
         self.known_versions.retain(|(owner, _), _| *owner != node);
         self.acknowledged.retain(|(owner, _), _| *owner != node);
     }
 
-    /// Records that a node uses a wrong time because of a clock fault that no node could detect.
+    /// Records that a node uses the wrong time because of a clock fault that no node could detect.
     pub(crate) fn record_clock_error(&mut self) {
         self.is_time_correct = false;
     }
@@ -291,9 +295,10 @@ impl Journal {
         self.keys[key].rows.get(&(Cell::Register, version))?.expiry_ms
     }
 
-    /// Whether tombstone GC may have removed the key's row of `version`. That is the case if this row or a
-    /// later one is at or below `gc_watermark`, and may have deleted the key. Such a row is a tombstone, a
-    /// value that expired at or before the watermark, or a sibling row, which may record a deletion.
+    /// Whether tombstone GC may have removed the key's row of `version`. That is the case if some row, either
+    /// that one or a later one, both has a timestamp at or below `gc_watermark` and may have deleted the key.
+    /// Three kinds of rows may have deleted the key: a tombstone, a value that expired at or before the
+    /// watermark, and a sibling row, because it may record a deletion.
     pub(crate) fn is_purgeable(&self, key: usize, version: Version, gc_watermark: Hlc) -> bool {
         let is_deletion = |entry: &JournalEntry| {
             entry.is_tombstone
@@ -381,7 +386,7 @@ fn writer_tag(row: &Row<'_>) -> Option<u64> {
     }
 }
 
-/// The tag of the last marker in `value`.
+/// The tag in the last marker of `value`.
 pub(crate) fn last_marker_tag(value: &[u8]) -> Option<u64> {
     let start = value.iter().rposition(|&byte| byte == b'#')? + 1;
     let end = start + value[start..].iter().position(|&byte| byte == b';')?;
@@ -399,7 +404,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn markers_round_trip() {
+    fn tags_are_read_back_from_the_markers_in_a_value() {
         let value = format!("{}{}{}...", marker(4), marker(19), marker(7)).into_bytes();
         assert_eq!(last_marker_tag(&value), Some(7));
         assert_eq!(marker_tags(&value), [4, 19, 7]);

@@ -17,8 +17,9 @@ use crate::clock::true_time_ms;
 use crate::environment::Env;
 use crate::history::{Action, KeyKind, Operation};
 
-/// How long after its expiry, in true time, a value may still be read while most clocks are correct. This
-/// equals the maximum error of a node's time.
+/// How long after its expiry a value may still be read, provided that most clocks are correct. The delay is
+/// measured in *true time*, the simulation's own error-free clock. The limit equals the largest amount by
+/// which the time that a node uses may differ from true time.
 const EXPIRY_LAG_MS_MAX: u64 = 1_200;
 
 /// The checker state of one key.
@@ -28,18 +29,19 @@ pub(crate) struct KeyChecker {
     pub(crate) slot: Slot,
     /// The nodes in the key's preference list.
     pub(crate) replicas: Vec<usize>,
-    /// The state that a given number of replicas is known to hold, from which the checker derives what a read
-    /// must observe.
+    /// For each number of replicas, the state that at least that many replicas are known to hold. From these
+    /// bounds, the checker derives what a read must observe.
     pub(super) bounds: QuorumBounds,
-    /// The greatest version and the sum of the increments that were acknowledged, at any consistency level.
-    /// The final state must not be below either.
+    /// The greatest acknowledged version and the sum of the acknowledged increments, at any consistency
+    /// level. The key's final version and counter value must be at least as high.
     pub(super) acknowledged: LowerBound,
     /// The greatest version that an acknowledged flush is known to have deleted. The flush has also deleted
     /// all older versions.
     pub(super) flush_version: Version,
     /// The greatest version that at least two nodes had stored when it was acknowledged.
     pub(super) durable: Version,
-    /// Like `durable`, but excluding versions that one of the two nodes has since lost.
+    /// The same as `durable`, except that data loss lowers it to a version that at least two nodes still
+    /// hold.
     pub(super) on_two_nodes: Version,
     /// The versions of acknowledged writes.
     pub(super) acknowledged_versions: Vec<Version>,
@@ -76,7 +78,8 @@ impl KeyChecker {
         }
     }
 
-    /// Checks a read against invariants 1 to 5 and 7 of `docs/simulation.md`.
+    /// Checks a read against invariants 1 to 5 and 7 of `docs/simulation.md`: durability, read your writes,
+    /// monotonic reads, no resurrection, expiry, and the bounds on counters.
     pub(super) fn check_read(
         &mut self,
         operation: &mut Operation,
@@ -101,8 +104,8 @@ impl KeyChecker {
         );
         self.check_not_resurrected(record, env, operation)?;
         if record.view(wall).is_some() && !record.has_siblings() {
-            // A long string is stored as elements, and its expiry is an element of its own, which can change
-            // independently of the register row.
+            // A long string is stored in chunks, which are elements like those of a collection. Its expiry is
+            // then a separate element, which can change independently of the register row.
             let elements_with_expiry =
                 record.elements().filter(|collection| collection.version_of(ElementId::EXPIRY).is_some());
             let expiry_ms = match elements_with_expiry {
@@ -127,7 +130,7 @@ impl KeyChecker {
             .filter(|register| register.is_swept() && register.expiry.is_some_and(|at| at > wall));
         ensure!(
             swept_early.is_none() || !clocks_are_close,
-            "a value was swept before its expiry, at {wall:?}: {swept_early:?}\n{operation}"
+            "the expiry sweeper removed a value too early, at {wall:?}: {swept_early:?}\n{operation}"
         );
         let mut seen = LowerBound { version: record.base(), counter_value: 0 };
         if self.kind == KeyKind::Counter {
@@ -165,7 +168,7 @@ impl KeyChecker {
     }
 
     /// Checks for resurrection (invariant 4): every read, at any level, must observe the acknowledged writes
-    /// at or below the GC watermark, because all replicas are known to have those.
+    /// at or below the GC watermark, because all replicas are known to have those writes.
     fn check_not_resurrected(&self, record: &Record, env: &Env, operation: &Operation) -> Verdict {
         let gc_watermark = env.gc_watermark(self.slot);
         let agreed_version =
@@ -183,11 +186,11 @@ impl KeyChecker {
     fn check_counter_value(&self, value: i64, at_least: i64, operation: &Operation) -> Verdict {
         ensure!(
             value >= at_least,
-            "a counter was {value}, but {at_least} was acknowledged or read before\n{operation}"
+            "a counter was {value}, but earlier operations prove that it was at least {at_least}\n{operation}"
         );
         ensure!(
             value <= self.requested_sum,
-            "a counter was {value}, but only {} was ever requested\n{operation}",
+            "a counter was {value}, but all requested increments sum to only {}\n{operation}",
             self.requested_sum
         );
         Ok(())
@@ -238,8 +241,9 @@ impl KeyChecker {
                     let (read, write) = (operation.levels.read, operation.levels.write);
                     self.bounds.add_increment(self.replicas_needed(write), delta);
                     let seen = LowerBound { version: Version::ZERO, counter_value: *value };
-                    // The reply combines the value that was read with this increment. Only as many replicas
-                    // as the lower of the read and write levels requires are known to hold both.
+                    // The reply combines the value that was read with this increment. The read level
+                    // determines how many replicas are known to hold that value, and the write level how many
+                    // hold the increment. So use the lower of the two levels.
                     self.bounds.raise(self.replicas_needed(read.min(write)), seen);
                 }
                 if !operation.is_tainted {
@@ -252,7 +256,8 @@ impl KeyChecker {
             }
             (Action::DeleteSiblings { .. }, _) if self.kind == KeyKind::Siblings => {
                 // A delete that found nothing to remove need not have written a row. In that case, only the
-                // replicas that it read are known to reflect it, so use the lower of the two levels.
+                // replicas that it read are known to reflect the delete, so use the lower of the read level
+                // and the write level.
                 let (read, write) = (operation.levels.read, operation.levels.write);
                 let holder_count = self.replicas_needed(read).min(self.replicas_needed(write));
                 self.siblings.record_acknowledgment(operation, holder_count);
@@ -281,7 +286,8 @@ impl KeyChecker {
         Ok(())
     }
 
-    /// Additional checks that apply while read-modify-writes are serial.
+    /// Runs the additional checks that apply while read-modify-writes are serial, that is, while they take
+    /// effect one at a time.
     pub(super) fn check_serial(&mut self, operation: &Operation, outcome: &Outcome) -> Verdict {
         match (self.kind, operation.action, outcome) {
             (KeyKind::Log, Action::Append, Outcome::Modified(_)) => self.log.appended(operation),

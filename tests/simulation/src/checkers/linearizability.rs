@@ -3,8 +3,9 @@
 //!
 //! The search is that of Wing and Gong, "Testing and Verifying Concurrent Objects" (1993), in the form given
 //! by Lowe, "Testing for Linearizability" (2017). It walks the history in time order and tracks every
-//! possible state of the key, together with the pending operations that have taken effect in that state. An
-//! operation is not required to have taken effect until it completes.
+//! possible state of the key, together with the pending operations that have taken effect in that state. A
+//! *pending* operation is one that has started but not completed. It may take effect at any time, and must
+//! have taken effect by the time it completes.
 //!
 //! Because blind writes and reads take no lock, two relaxations apply (`docs/consistency.md`):
 //!
@@ -21,7 +22,7 @@ use super::journal::{marker, marker_tags};
 use crate::history::{Action, Operation, OperationStatus};
 use crate::queue::Micros;
 
-/// The search is abandoned if one operation requires more states than this.
+/// The search gives up if it has to explore more than this many states for one operation.
 const STATES_MAX: usize = 30_000;
 /// The number of preceding operations that are printed with a violation.
 const PRINTED_CALLS_MAX: usize = 12;
@@ -100,14 +101,14 @@ impl LinearizabilityChecker {
         call.end = Some((at, result));
     }
 
-    /// Ends the history when a replica loses data. The part before the data loss is still checked; pending
-    /// operations keep an unknown outcome.
+    /// Stops recording the history, because a replica has lost data. The operations that were recorded before
+    /// the loss are still checked, and those that are still pending are treated as having an unknown outcome.
     pub(crate) fn handle_data_loss(&mut self) {
         self.is_closed = true;
     }
 
     /// Checks the whole history. Returns the number of operations checked, which is lower than the total if
-    /// the search was abandoned.
+    /// the search gave up (see [`STATES_MAX`]).
     pub(crate) fn check(&self) -> Result<usize, String> {
         let calls = self.calls.iter().filter(|(_, call)| !self.reads_pending_write(call));
         let mut events: Vec<(Micros, bool, u64)> = Vec::new();
@@ -276,7 +277,8 @@ mod tests {
             |end| history(&[(SET, 0, end), (Action::GetDelete, 5, Some((6, CallResult::Value(None))))]);
         assert!(lost(Some((1, CallResult::Done))).is_err());
         assert_eq!(lost(None), Ok(1));
-        // A write is read and then disappears, which is allowed only while it is pending.
+        // A read returns a write, and the write then disappears. That is allowed only if the write is still
+        // pending.
         let seen = |end| {
             history(&[
                 (SET, 0, Some((end, CallResult::Done))),

@@ -43,7 +43,7 @@ use siblings::SiblingChecker;
 /// The maximum number of appends to one key of kind [`KeyKind::Log`].
 const LOG_APPENDS_MAX: usize = 500;
 
-/// The consistency level of all flushes.
+/// The consistency level of all flushes (`FLUSHDB` commands).
 pub(crate) const FLUSH_LEVEL: Consistency = Consistency::Quorum;
 
 /// All checkers that inspect operations.
@@ -51,8 +51,9 @@ pub(crate) struct Checkers {
     keys: Vec<KeyChecker>,
     /// Whether all wall clocks stay within the allowed drift (`max-clock-drift`) of each other.
     clocks_are_close: bool,
-    /// The number of acknowledged writes that were superseded by earlier writes. This is tolerated if most
-    /// clocks were wrong, or if a node started with a wrong clock and reached too few peers to notice.
+    /// The number of acknowledged writes that were lost because an earlier write had a greater version. Such
+    /// a loss is tolerated if most clocks were wrong, or if a node started with a wrong clock and reached too
+    /// few peers to notice the error.
     pub(crate) superseded_writes: u64,
     /// True until some node becomes unreachable or unresponsive. Until then no fallback is used, and the
     /// read-modify-writes of each key are *serial*: they take effect one at a time.
@@ -74,11 +75,11 @@ pub(crate) enum DataLoss {
 /// The writes that must survive on some node after one machine has lost data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SurvivalGuarantee {
-    /// Writes that two nodes have held ever since the write was acknowledged.
+    /// Every write that two nodes have held ever since it was acknowledged.
     OnTwoNodes,
-    /// Writes that two nodes had stored at the time of the acknowledgment. This relies on the fault schedule,
-    /// which never lets two nodes both lose the writes of the same second. One of the two copies therefore
-    /// always remains.
+    /// Every write that two nodes had stored when it was acknowledged. This guarantee relies on the fault
+    /// schedule, which never makes two nodes lose rows that were written within the same second. One of the
+    /// two copies therefore always remains.
     Durable,
     /// No write is guaranteed to survive.
     Nothing,
@@ -154,9 +155,10 @@ impl Checkers {
         checker.bounds.visible_to_read(checker.replicas_needed(FLUSH_LEVEL)).version
     }
 
-    /// Whether the key has reached its limit for operations like `action`. The limits keep the simulation
-    /// fast: each row of a log key contains everything that was appended so far, and the checkers for
-    /// siblings and elements keep state for every write.
+    /// Whether the key has had as many operations of the same kind as `action` as the simulation allows. The
+    /// limits keep the simulation fast: each row of a log key (a string to which clients keep appending)
+    /// contains everything that was appended so far, and the checkers for siblings and elements keep state
+    /// for every write.
     pub(crate) fn is_full(&self, key: usize, action: Action) -> bool {
         let checker = &self.keys[key];
         match action {
@@ -187,13 +189,14 @@ impl Checkers {
         }
     }
 
-    /// Records that a write to `key` exceeded the limit on siblings, so that some of them were merged.
+    /// Records that a write to `key` exceeded the limit on the number of siblings, so that some siblings were
+    /// merged.
     pub(crate) fn record_sibling_merge(&mut self, key: usize) {
         self.keys[key].siblings.record_merge();
     }
 
-    /// Records that some node considers another unresponsive. From now on, nodes may disagree about
-    /// primaries.
+    /// Records that some node considers another node unresponsive. From now on, nodes may disagree about
+    /// which node is the primary of a key.
     pub(crate) fn record_unresponsive_peer(&mut self) {
         self.is_serial = false;
     }
@@ -290,8 +293,8 @@ impl Checkers {
                 );
             }
             Outcome::Modified(reply) => key.check_rmw(operation, reply, env)?,
-            // This rejection is legitimate: a causal context may contain a timestamp that is ahead of the
-            // node's clock if some clock was wrong, or just after a restart.
+            // The node rejected a causal context because it contains a timestamp that is ahead of the node's
+            // clock. That can legitimately happen if some clock was wrong, or just after a restart.
             Outcome::Rejected(RmwError::ContextAhead) => {}
             Outcome::Rejected(_) => {
                 ensure!(key.kind == KeyKind::Mixed, "a {:?} key rejected {operation}", key.kind);
@@ -304,13 +307,14 @@ impl Checkers {
     }
 
     /// Handles data loss on a replica of `key`. `replica_records` holds the key's record on each of its
-    /// replicas after the loss. `node_records` holds its record on every node of the cluster, including
+    /// replicas after the loss. `node_records` holds the key's record on every node of the cluster, including
     /// fallbacks.
     ///
     /// A write that two nodes acknowledged must survive on some node. After the loss of a disk, this is
-    /// required only if two nodes still held the write at that time. After a power failure, it is required
-    /// unless the nodes use `appendfsync no`, because the fault schedule never lets two machines both lose
-    /// the writes of the same second.
+    /// required only if two nodes still held the write at that time. After a power failure, the write must
+    /// survive unless the nodes use `appendfsync no`. With the other settings, a machine loses at most its
+    /// last second of writes, and the fault schedule never makes two machines lose rows that were written
+    /// within the same second.
     pub(crate) fn handle_data_loss(
         &mut self,
         key: usize,

@@ -1,7 +1,7 @@
-//! Checks that the versions of two writes follow their real-time order, provided that enough time lies
-//! between the writes. While most wall clocks are within the allowed drift (`max-clock-drift`) of each other,
-//! a write that ended at least [`SEPARATION`] before another one started must have the lower version. An
-//! overwritten or deleted value is therefore never resurrected (invariant 4 of `docs/simulation.md`),
+//! Checks that the versions of two writes follow their real-time order, provided that the writes are far
+//! enough apart in time. While most wall clocks are within the allowed drift (`max-clock-drift`) of each
+//! other, a write that ended at least [`SEPARATION`] before another one started must have the lower version.
+//! An overwritten or deleted value is therefore never resurrected (invariant 4 of `docs/simulation.md`),
 //! whatever faults occur between the two writes.
 
 use gyre_storage::Version;
@@ -9,13 +9,13 @@ use gyre_storage::Version;
 use crate::history::Operation;
 use crate::queue::{Micros, SECOND};
 
-/// The time that must lie between two writes for the check to apply. It allows for two clocks that are each
-/// off by half the allowed drift, in opposite directions. It also allows for a restart, after which a node's
-/// hybrid logical clock resumes from its persisted upper bound, and can thus be ahead of both wall clocks.
+/// The minimum time between two writes for the check to apply. It allows for two clocks that are each off by
+/// half the allowed drift, in opposite directions. It also allows for a restart, after which a node's hybrid
+/// logical clock resumes from its persisted upper bound, and can thus be ahead of both wall clocks.
 const SEPARATION: Micros = 2 * SECOND;
-/// Replaces [`SEPARATION`] if some clocks are wrong. The error of a node's time may then be larger by the
-/// allowed drift, and the timestamps that nodes accept from their peers may be further ahead by the same
-/// amount.
+/// Replaces [`SEPARATION`] if some clocks are wrong. Two errors may then each grow by the allowed drift: how
+/// far the time that a node uses is from the true time, and how far in the future the timestamps are that
+/// nodes accept from their peers.
 const SEPARATION_WITH_WRONG_CLOCKS: Micros = 4 * SECOND;
 
 /// The end times of the writes to a key, each with the greatest version among the writes that had ended by
@@ -30,7 +30,8 @@ impl OrderChecker {
         self.0.push((at, greatest));
     }
 
-    /// Whether an earlier write supersedes this acknowledged write.
+    /// Whether `operation`, an acknowledged write of `version`, has a lower version than a write that ended
+    /// at least the required separation before `operation` started.
     pub(crate) fn is_superseded(
         &self,
         operation: &Operation,

@@ -2,17 +2,17 @@
 //! hold, and derives from that what a read must observe.
 //!
 //! A write or read that succeeds at some consistency level proves that as many replicas as the level requires
-//! hold its row or a newer one (read repair completes before the reply). A read of `r` out of `n` replicas
-//! includes at least one of any `n - r + 1` replicas, so it must observe whatever that many replicas hold.
-//! This one rule covers every combination of write level and read level: QUORUM with QUORUM, ALL with ONE,
-//! and ONE with ALL. For ONE with ONE, it guarantees nothing.
+//! hold its row or a newer one (read repair completes before the reply). The replicas that a read queries,
+//! `r` out of `n`, overlap with every set of `n - r + 1` replicas. The read must therefore observe any state
+//! that at least `n - r + 1` replicas hold. This one rule covers every combination of write level and read
+//! level: QUORUM with QUORUM, ALL with ONE, and ONE with ALL. For ONE with ONE, it guarantees nothing.
 
 use gyre_storage::{Record, UnixMillis, ValueView, Version, parse_integer};
 
 /// A lower bound on the state that an operation must observe.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LowerBound {
-    /// The version of the register.
+    /// The version of the key's register, the cell that holds its string value or tombstone.
     pub(crate) version: Version,
     /// The value of an increment-only counter.
     pub(crate) counter_value: i64,
@@ -35,7 +35,7 @@ impl LowerBound {
     }
 }
 
-/// The value of a counter without an expiry, or `None` if the record is not a number.
+/// The value of the counter in `record`, or `None` if the value is not a number. Any expiry is ignored.
 pub(crate) fn counter_value(record: &Record) -> Option<i64> {
     match record.view(UnixMillis(0)) {
         None => Some(0),
@@ -45,12 +45,12 @@ pub(crate) fn counter_value(record: &Record) -> Option<i64> {
     }
 }
 
-/// Lower bounds, by the number of replicas that hold them.
+/// For each number of replicas, a lower bound on the state that at least that many replicas hold.
 #[derive(Clone, Debug)]
 pub(crate) struct QuorumBounds {
-    /// Index `h - 1` is the state that at least `h` replicas hold.
+    /// The entry at index `h - 1` is the state that at least `h` replicas hold.
     by_holder_count: Vec<LowerBound>,
-    /// Index `h - 1` is the sum of the acknowledged increments that at least `h` replicas hold.
+    /// The entry at index `h - 1` is the sum of the acknowledged increments that at least `h` replicas hold.
     increment_sums: Vec<i64>,
 }
 
@@ -72,7 +72,7 @@ impl QuorumBounds {
         self.by_holder_count.iter_mut().take(holder_count).for_each(|bound| bound.raise(lower_bound));
     }
 
-    /// Records that `holder_count` replicas hold a further increment by `delta`.
+    /// Records that `holder_count` replicas have applied a new increment by `delta`.
     pub(crate) fn add_increment(&mut self, holder_count: usize, delta: i64) {
         self.increment_sums.iter_mut().take(holder_count).for_each(|increment_sums| *increment_sums += delta);
     }
@@ -98,8 +98,8 @@ impl QuorumBounds {
     }
 }
 
-/// The oldest state that a read of `subset_size` replicas could return: merges the records of each subset of
-/// that size, and takes the minimum of the results.
+/// The oldest state that a read of `subset_size` replicas could return. The function merges the records of
+/// each subset of that size, and takes the minimum of the results.
 fn min_merged_state(records: &[Record], subset_size: usize) -> LowerBound {
     let mut min: Option<LowerBound> = None;
     for subset in 0u32..1 << records.len() {
@@ -148,13 +148,13 @@ mod tests {
             assert_eq!(
                 bounds.visible_to_read(read).version == version(7),
                 is_visible,
-                "written at {written}, read at {read}"
+                "written to {written} replicas, read from {read}"
             );
         }
     }
 
     #[test]
-    fn increments_are_summed_by_replica_count() {
+    fn a_read_must_include_the_increments_whose_quorums_overlap_its_own() {
         let mut bounds = QuorumBounds::new(3);
         bounds.add_increment(2, 5);
         bounds.add_increment(1, 3);

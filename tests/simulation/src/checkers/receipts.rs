@@ -1,9 +1,10 @@
 //! Checks that `WAIT` would never report more replicas for a write than have actually stored the write's
 //! rows.
 //!
-//! A coordinator returns the number of acknowledgments in a *receipt*, and can later *refresh* the receipt
-//! with the current number. Each receipt is checked when the client gets it. It is then refreshed and checked
-//! again whenever the coordinator handles an input, such as a further acknowledgment.
+//! With the outcome of a write, a coordinator returns a *receipt*, which states how many nodes have
+//! acknowledged the write so far. The coordinator can later *refresh* the receipt with the current count.
+//! Each receipt is checked when the client gets it. It is then refreshed and checked again whenever the
+//! coordinator handles an input, such as a further acknowledgment.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -42,8 +43,8 @@ struct IssuedReceipt {
 /// Tracks which nodes have stored each row, and checks receipts against that.
 #[derive(Default)]
 pub(crate) struct ReceiptChecker {
-    /// The nodes that have ever committed each row. A later loss of the disk does not make an earlier count
-    /// wrong.
+    /// The nodes that have ever committed each row. A node stays in the list even if it later loses its disk,
+    /// because a receipt that counted the node was correct at the time.
     holders: BTreeMap<RowId, Vec<usize>>,
     /// For each key hash, the key's versions, each with the time at which a node first stored it, in
     /// chronological order.
@@ -56,7 +57,7 @@ pub(crate) struct ReceiptChecker {
 }
 
 impl ReceiptChecker {
-    /// Records that a client starts the write or read-modify-write `tag`.
+    /// Records that a client starts the write or read-modify-write whose tag is `tag`.
     pub(crate) fn begin(&mut self, tag: Tag, key_hash: u64, started_at: Micros) {
         self.writes.insert(tag.0, CoveredRows::AnyRow { key_hash, period: started_at..=Micros::MAX });
     }
@@ -93,8 +94,9 @@ impl ReceiptChecker {
             None => false,
             Some(Mutation::WaitOvercounts) => matches!(outcome, Outcome::Modified(_)),
             Some(Mutation::WaitCountsIntents) => matches!(outcome, Outcome::Committed),
-            // Skip the check under all other planted bugs. Several of them forge acknowledgments, which this
-            // checker would report before the checker that they are meant to test.
+            // Skip the check under all other planted bugs. Several of those bugs forge acknowledgments. This
+            // checker would report the forgery first, and the checker that the bug is meant to test would
+            // never be exercised.
             Some(_) => return,
         };
         let write = match (write, outcome) {
@@ -124,7 +126,8 @@ impl ReceiptChecker {
         }
     }
 
-    /// How many nodes have stored the least replicated row of `write`.
+    /// How many nodes have stored `write`. For a list of rows, this is the count of the least replicated row.
+    /// If the write may be any one of several rows, it is the count of the most replicated one.
     fn stored_count(&self, write: &CoveredRows) -> usize {
         let holders = |row: RowId| self.holders.get(&row).map_or(0, Vec::len);
         let stored_count = match write {
@@ -146,7 +149,7 @@ impl ReceiptChecker {
         if count > stored_count {
             let IssuedReceipt { tag, write, .. } = &issued;
             let message = format!(
-                "WAIT counts {count} replicas of write #{}, but {stored_count} have stored it: {write:?}",
+                "WAIT counts {count} replicas of write #{}, but only {stored_count} stored it: {write:?}",
                 tag.0
             );
             self.violation.get_or_insert(message);

@@ -1,6 +1,6 @@
 //! Checks read-modify-writes (RMWs). No RMW may ever execute twice. The RMWs of a key must also be *serial*,
-//! that is, take effect one at a time. Under STRICT, they must be serial until a replica loses rows, and
-//! under SLOPPY until the first fault.
+//! that is, take effect one at a time. With strict quorums, this is required until a replica loses rows. With
+//! sloppy quorums, it is required only until the first fault.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +12,8 @@ use super::{Verdict, ensure};
 use crate::history::{Operation, OperationStatus};
 use crate::queue::Micros;
 
-/// The checker state of a *log*: a string to which each APPEND adds its own *tag*, the unique number of that
-/// operation.
+/// The checker state of a *log*: a string to which each APPEND adds the operation's *tag*, a number that is
+/// unique to the operation.
 #[derive(Default)]
 pub(crate) struct LogChecker {
     /// The acknowledgment time of each APPEND, by tag.
@@ -42,8 +42,8 @@ impl LogChecker {
         self.appended.insert(operation.tag.0, operation.ended_at.unwrap_or_default());
     }
 
-    /// While RMWs are serial, a read whose quorum overlaps the write quorums must return every APPEND
-    /// acknowledged before it started.
+    /// Checks that a read returns every APPEND that was acknowledged before the read started. This is
+    /// required while RMWs are serial, if the read's quorum overlaps the quorums of the writes.
     pub(crate) fn check_complete(&self, record: &Record, operation: &Operation) -> Verdict {
         let levels = operation.levels;
         if levels.read == gyre_cluster::level::Consistency::One {
@@ -65,21 +65,21 @@ impl LogChecker {
 /// over a range of numbers that no other increment covers.
 #[derive(Default)]
 pub(crate) struct SequenceChecker {
-    /// Maps the reply of each increment to the counter's value before that increment, and to the operation's
-    /// tag.
+    /// One entry for each increment. The map's key is the counter's value after the increment, which is also
+    /// the reply. The entry holds the counter's value before the increment, and the operation's tag.
     ranges: BTreeMap<i64, (i64, Tag)>,
 }
 
 impl SequenceChecker {
-    /// Checks an increment by a positive `delta` that was acknowledged with `reply`. No other increment may
-    /// have returned the same number, or more generally have covered a range that overlaps with
-    /// `reply - delta + 1..=reply`.
+    /// Checks an increment by a positive `delta` that was acknowledged with `reply`. The increment covers the
+    /// range `reply - delta + 1..=reply`, and no other increment may have covered any of those numbers. In
+    /// particular, no two increments may have the same reply.
     pub(crate) fn check_increment(&mut self, operation: &Operation, delta: i64, reply: i64) -> Verdict {
         let before = reply - delta;
         if let Some((other_reply, (other_before, other))) = self.ranges.range(before + 1..).next() {
             ensure!(
                 *other_before >= reply,
-                "an increment went from {before} to {reply}, and #{} from {other_before} to {other_reply}\n{operation}",
+                "increments overlap: this one went from {before} to {reply}, and #{} from {other_before} to {other_reply}\n{operation}",
                 other.0
             );
         }

@@ -3,16 +3,16 @@
 //! value may appear (a *false* sibling).
 //!
 //! The check uses only client observations: the values that each read returned. A write that uses the context
-//! from a read supersedes exactly those values. It inspects versions, dots and version vectors only to
-//! determine what survives after a machine has lost rows.
+//! from a read supersedes exactly those values. The checker inspects versions, version vectors and *dots*
+//! (the unique IDs of siblings) only to determine what survives after a machine has lost rows.
 //!
-//! - *No lost siblings*: a read that must observe a write returns it, unless a client has requested a write
-//!   whose context covers it.
+//! - *No lost siblings*: if a read must observe a write, the read returns the written value, unless a client
+//!   has requested another write whose context covers that value.
 //! - *No false siblings*: a read that must observe a write returns no value that this write superseded,
-//!   directly or transitively. Nor does it return two values of which one superseded the other.
-//! - What a read must observe depends on which earlier operations its quorum overlaps with, as it does for
-//!   all other kinds of keys (see `quorum.rs`). If a read must observe a write but does not return it, the
-//!   write counts as superseded, and must never reappear.
+//!   directly or transitively. Nor does any read return two values of which one superseded the other.
+//! - What a read must observe depends on which earlier operations had a quorum that overlaps the read's
+//!   quorum. The same rule applies to all other kinds of keys (see `quorum.rs`). If a read must observe a
+//!   write but does not return it, the write counts as superseded, and must never reappear.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,18 +44,18 @@ pub(crate) struct SiblingChecker {
     returned: BTreeMap<u64, BTreeSet<u64>>,
     /// The writes that each write or deletion superseded, directly or transitively.
     causal_past: BTreeMap<u64, BTreeSet<u64>>,
-    /// Writes that some requested write or deletion would supersede.
+    /// Writes that are superseded if some requested write or deletion takes effect.
     possibly_superseded: BTreeSet<u64>,
     /// Index `h - 1` holds the operations that at least `h` replicas have applied.
     by_holder_count: Vec<SiblingLowerBound>,
     /// Operations acknowledged at any level. The final state must reflect them.
     acknowledged: BTreeSet<u64>,
-    /// Operations that at least two nodes had stored at the time of the acknowledgment.
+    /// Operations that were stored on at least two nodes at the time of their acknowledgment.
     durable: BTreeSet<u64>,
-    /// Like `durable`, minus the operations that one of the two nodes has since lost.
+    /// The operations of `durable` that at least two nodes still hold, despite any data loss since then.
     on_two_nodes: BTreeSet<u64>,
-    /// Whether a write has exceeded the limit on siblings, so that some of them were merged. Such a merge may
-    /// lose values.
+    /// Whether a write has exceeded the limit on the number of siblings, so that some siblings were merged.
+    /// Such a merge may lose values.
     has_merged_siblings: bool,
 }
 
@@ -103,15 +103,15 @@ impl SiblingChecker {
         self.possibly_superseded.extend(returned);
     }
 
-    /// The lower bound for a read that queries `replicas_needed` replicas.
+    /// The writes that a read must observe if it queries `replicas_needed` replicas.
     pub(crate) fn lower_bound(&self, replicas_needed: usize) -> SiblingLowerBound {
         let index = self.by_holder_count.len().checked_sub(replicas_needed);
         index.and_then(|at| self.by_holder_count.get(at)).cloned().unwrap_or_default()
     }
 
     /// Checks that a completed read may return `record` at time `wall`. `holder_count` is the number of
-    /// replicas that are now known to hold the read's result, or `None` if the read guarantees nothing to
-    /// later operations.
+    /// replicas that are now known to hold the read's result, or `None` if later operations need not observe
+    /// that result.
     pub(crate) fn check_read(
         &mut self,
         operation: &Operation,
@@ -123,8 +123,9 @@ impl SiblingChecker {
         let lower_bound = operation.sibling_bound.as_deref().cloned().unwrap_or_default();
         self.check(&returned, &lower_bound).map_err(|message| format!("{message}\n{operation}"))?;
         if let Some(holder_count) = holder_count {
-            // A missing value with an expiry does not count as superseded. It may have expired by this node's
-            // clock but not by another's, so a later read may still return it.
+            // A missing value with an expiry does not count as superseded. It may have expired according to
+            // the clock of this read's coordinator, but not according to another node's clock, so a later
+            // read may still return it.
             let is_superseded = |write: &&u64| !returned.contains(write) && !self.may_be_absent(write);
             let missing: Vec<u64> = lower_bound.known.iter().filter(is_superseded).copied().collect();
             for lower_bound in self.by_holder_count.iter_mut().take(holder_count) {
@@ -154,7 +155,8 @@ impl SiblingChecker {
         }
     }
 
-    /// Records that a write has exceeded the limit on siblings, so that some of them were merged.
+    /// Records that a write has exceeded the limit on the number of siblings, so that some siblings were
+    /// merged.
     pub(crate) fn record_merge(&mut self) {
         self.has_merged_siblings = true;
     }
@@ -167,7 +169,7 @@ impl SiblingChecker {
     }
 
     /// Handles data loss on a replica. `replica_records` holds the key's record on each of its replicas after
-    /// the loss. `node_records` holds its record on every node of the cluster, including fallbacks.
+    /// the loss. `node_records` holds the key's record on every node of the cluster, including fallbacks.
     pub(crate) fn handle_data_loss(
         &mut self,
         replica_records: &[Record],
@@ -197,7 +199,7 @@ impl SiblingChecker {
         };
         ensure!(
             lost.is_none(),
-            "data loss on one node lost write #{lost:?}, which two nodes had acknowledged"
+            "write #{lost:?}, which two nodes had acknowledged, did not survive data loss on one node"
         );
         let is_on_two_nodes =
             |tag: &u64| node_records.iter().filter(|record| self.has_seen(record, *tag, dots)).count() >= 2;
@@ -217,8 +219,8 @@ impl SiblingChecker {
         if let Some(dot) = dots.get(&tag) {
             return record.sibling_state().set.seen().covers(*dot);
         }
-        // The operation was a deletion, or its value had already expired, so its only effect was to supersede
-        // other writes.
+        // The operation has no dot, so it was either a deletion, or a write of a value that had already
+        // expired. Its only effect was to supersede other writes.
         self.causal_past
             .get(&tag)
             .is_some_and(|causal_past| causal_past.iter().all(|write| is_superseded(record, *write, dots)))
@@ -244,7 +246,8 @@ impl SiblingChecker {
 
     fn check(&self, returned: &BTreeSet<u64>, lower_bound: &SiblingLowerBound) -> Verdict {
         for write in lower_bound.known.iter().filter(|write| !returned.contains(write)) {
-            // Deletions return no value, and an expiring value may disappear slightly earlier on some node.
+            // A deletion has no value that a read could return. A value with an expiry may be missing too,
+            // because it expires slightly earlier on a node whose clock is ahead.
             ensure!(
                 self.possibly_superseded.contains(write)
                     || self.may_be_absent(write)
@@ -269,8 +272,8 @@ impl SiblingChecker {
     }
 }
 
-/// Whether `record` shows that `write` was superseded: its version vector covers the write, but the value is
-/// no longer among its siblings.
+/// Whether `record` shows that `write` was superseded: the record's version vector covers the write, but the
+/// written value is no longer among the record's siblings.
 fn is_superseded(record: &Record, write: u64, dots: &BTreeMap<u64, Dot>) -> bool {
     let state = record.sibling_state();
     dots.get(&write).is_some_and(|dot| {

@@ -29,7 +29,7 @@ use crate::queue::Micros;
 /// The outcome of a transaction or command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TransactionStatus {
-    /// Acknowledged. Contains the version if it was a plain write.
+    /// Acknowledged. For a plain write, the field holds the version that the write was given.
     Done(Option<Version>),
     /// Rejected without any effect.
     Rejected,
@@ -49,8 +49,8 @@ struct HistoryEntry {
 }
 
 impl HistoryEntry {
-    /// Whether a read that started at `since` must observe the entry (`true`) or must not (`false`). `None`
-    /// if either is valid.
+    /// Returns `Some(true)` if a read that started at `since` must observe the entry's writes, `Some(false)`
+    /// if it must not observe them, and `None` if both results are valid.
     fn must_be_seen(&self, since: Micros) -> Option<bool> {
         match self.ended {
             Some((at, TransactionStatus::Done(_))) if at < since => Some(true),
@@ -59,7 +59,7 @@ impl HistoryEntry {
         }
     }
 
-    /// The other account, if the entry is a transfer from or to `account`.
+    /// If the entry is a transfer from or to `account`, returns the account at the transfer's other end.
     fn other_account(&self, account: usize) -> Option<usize> {
         match self.program {
             Program::Transfer { from, to, .. } if from == account => Some(to),
@@ -87,6 +87,7 @@ pub(crate) struct TransactionChecker {
 
 #[derive(Debug, Default)]
 struct RegisterHistory {
+    /// For each transaction, the version that it read and the version that it wrote.
     updates: Vec<(Version, Version)>,
     plain_writes: Vec<Version>,
 }
@@ -104,8 +105,8 @@ impl TransactionChecker {
     }
 
     /// Records that the transaction or command `id` ended with `status` at `now`, and checks what it has
-    /// `observed`. `since` is when its last attempt to commit started. Unless `is_serializable` is set, the
-    /// observations are not checked.
+    /// `observed`. `since` is when its last attempt to commit started. The observations are checked only if
+    /// `is_serializable` is set, which means that this run must guarantee serializability.
     pub(super) fn end(
         &mut self,
         id: u64,
@@ -119,7 +120,7 @@ impl TransactionChecker {
         let program = entry.program;
         ensure!(
             status != TransactionStatus::Rejected || entry.visible_at.is_none(),
-            "a read returned the transaction, but it was reported as rejected"
+            "the transaction was reported as rejected, although its writes were visible to reads"
         );
         let TransactionStatus::Done(version) = status else { return Ok(()) };
         if let (Program::SetRegister { register }, Some(version)) = (program, version) {
@@ -153,7 +154,7 @@ impl TransactionChecker {
             let is_returned = returned.contains(id);
             ensure!(
                 entry.must_be_seen(since).is_none_or(|expected| expected == is_returned),
-                "transfer {id} has the wrong visibility ({is_returned}) in ledger {account}: {entry:?}"
+                "transfer {id} has the wrong visibility in ledger {account} (seen: {is_returned}): {entry:?}"
             );
             if is_returned {
                 entry.visible_at.get_or_insert(now);
@@ -191,10 +192,11 @@ impl TransactionChecker {
         let min = increments().filter(|entry| entry.must_be_seen(since) == Some(true)).count();
         ensure!(
             (min..=max).contains(&(number as usize)),
-            "the sequence is {number} after {min} to {max} increments"
+            "the sequence is {number}, but between {min} and {max} increments have taken effect"
         );
         // If the outcome of an `INCR` is unknown, a read may observe it although a later command does not
-        // (`docs/consistency.md`). In that case, compare only with values that were issued, not just read.
+        // (`docs/consistency.md`). In that case, compare `number` only with the values that increments
+        // issued, and ignore the values that reads returned.
         let is_outcome_unknown = |entry: &HistoryEntry| {
             entry.program == Program::Increment
                 && matches!(entry.ended, Some((_, TransactionStatus::OutcomeUnknown)))
@@ -220,7 +222,7 @@ impl TransactionChecker {
     }
 
     /// Checks the accounts and job lists that a transaction has `observed`. They must show the state at a
-    /// single instant between the start and the end that `time` gives.
+    /// single instant within `time`, which is a pair of a start time and an end time.
     pub(super) fn check_snapshot(&self, observed: &Observations, time: (Micros, Micros)) -> Verdict {
         if !observed.accounts.is_empty() {
             self.check_accounts(observed, time)?;
@@ -268,7 +270,7 @@ impl TransactionChecker {
             ensure!(repeated.is_empty(), "transfers {repeated:?} occur twice in ledger {account}");
             ensure!(
                 (min..=max).contains(balance),
-                "account {account} has the balance {balance}, but its ledger and deposits sum to {min} to {max}"
+                "account {account} has balance {balance}, but its ledger and deposits imply {min}..={max}"
             );
         }
         Ok(())
@@ -281,7 +283,7 @@ impl TransactionChecker {
         for (id, entry) in self.entries.iter().filter(|(_, entry)| entry.program == Program::PushJob) {
             let expected = entry.must_be_seen(since);
             let is_wrong = expected.is_some_and(|expected| expected != all.contains(id));
-            ensure!(!is_wrong, "job {id} has the wrong visibility ({}): {entry:?}", all.contains(id));
+            ensure!(!is_wrong, "job {id} has the wrong visibility (seen: {}): {entry:?}", all.contains(id));
         }
         Ok(())
     }
@@ -337,7 +339,8 @@ impl TransactionChecker {
                 let lost_update = updates.iter().find(skips_version);
                 ensure!(
                     lost_update.is_none(),
-                    "lost update: {version:?} of register {register} is within {lost_update:?}"
+                    "lost update: {version:?} of register {register} lies between the versions that a \
+                     transaction read and wrote: {lost_update:?}"
                 );
             }
         }

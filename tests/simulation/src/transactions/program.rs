@@ -34,7 +34,7 @@ const JOBS_MAX: usize = 150;
 /// What a client asks a node to run: a transaction, or a single-key command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Program {
-    /// Transfers money from one account to another.
+    /// Transfers money from one account to another, and adds the transfer's ID to the ledgers of both.
     Transfer { from: usize, to: usize, amount: i64 },
     /// Reads all accounts and ledgers.
     Audit,
@@ -77,9 +77,9 @@ pub(super) struct Observations {
     pub(super) registers: Vec<(Version, Version)>,
 }
 
-/// The name of the key with index `key`. No key of the general workload (`RunPlan::keys`) has the same name.
-/// Do not change these names, including `mark:N` for the registers: a key's name determines its replicas, so
-/// every seed would produce a different run.
+/// The name of the key with index `key`. These names differ from those of the keys in `RunPlan::keys`, which
+/// the simulation's single-key workload uses. The registers are named `mark:N`. Do not change any of the
+/// names: a key's name determines its replicas, so after a change no seed would reproduce its earlier run.
 pub(super) fn key_name(key: usize) -> Vec<u8> {
     match key {
         0..FIRST_LEDGER => format!("account:{key}"),
@@ -91,13 +91,14 @@ pub(super) fn key_name(key: usize) -> Vec<u8> {
     .into_bytes()
 }
 
-/// The value that transaction `id` writes to a ledger, a list or a register: a text that contains `id`, so
+/// The value that transaction `id` writes to a ledger, a list or a register: a string that contains `id`, so
 /// that a read reveals which transaction wrote it.
 pub(super) fn value(id: u64) -> Vec<u8> {
     marker(id).into_bytes()
 }
 
 impl Program {
+    /// Chooses a random program. `job_count` is the number of jobs that clients have tried to push so far.
     pub(super) fn pick(random: &mut Random, job_count: usize) -> Program {
         let amount = 1 + random.below(100) as i64;
         let account = random.index(ACCOUNT_COUNT);
@@ -156,7 +157,8 @@ impl Program {
         }
     }
 
-    /// Runs the program as transaction `id` on the records that were read for it.
+    /// Runs the program as transaction `id`. `write_set` must already contain the records of the program's
+    /// keys, and buffers the program's writes.
     pub(super) fn run(self, id: u64, write_set: &mut WriteSet, env: &WriteSetEnv<'_>) -> Observations {
         let mut observed = Observations::default();
         match self {
@@ -237,7 +239,8 @@ fn command(
     }
 }
 
-/// The transaction ID in each element of an array or set reply. The elements were created by [`value`].
+/// The transaction ID in each element of an array or set reply. Each element is a string that [`value`] has
+/// created.
 fn ids_in_reply(reply: Option<CollectionReply>) -> Vec<u64> {
     let (Some(CollectionReply::Array(members)) | Some(CollectionReply::Set(members))) = reply else {
         return Vec::new();

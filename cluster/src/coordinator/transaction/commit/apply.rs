@@ -1,5 +1,5 @@
-//! The apply phase: after the decision to commit, delivers the rows to every replica and then deletes the
-//! transaction's Paxos records, in which the nodes have stored their votes and the decision.
+//! The apply phase. After the decision to commit, the coordinator delivers the rows to every replica, and
+//! then deletes the transaction's Paxos records, in which the nodes have stored their votes and the decision.
 //!
 //! A *participant* is a node that was asked to prepare the transaction. If it holds the intent, it only needs
 //! to be sent the decision. All other replicas are sent the rows.
@@ -20,34 +20,35 @@ use crate::time::MonoMicros;
 use crate::transaction::paxos::{Decision, PaxosRequest};
 
 /// How long after the decision the coordinator still waits for a participant to prepare. A slower participant
-/// may be waiting for a lock, and its pending prepare request may block later transactions of this node. The
-/// coordinator therefore cancels that request and sends the participant the rows instead.
+/// may be waiting for a lock, and the prepare request that is pending there may block later transactions that
+/// this node coordinates. The coordinator therefore cancels that request and sends the participant the rows
+/// instead.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The unanswered requests that ask one node to store rows.
 ///
-/// Each request has its own *round*: a number that is embedded in the request ID, and identifies the request
-/// to which a reply belongs.
+/// Each request has its own tag, called `round` in the code. The tag is a number that is embedded in the
+/// request ID, so that a reply can be matched to its request.
 #[derive(Debug, Default)]
 pub(super) struct RowRequests {
-    /// The number of outstanding requests in each round.
+    /// The number of outstanding requests with each tag. It exceeds one only if the tags have wrapped around.
     outstanding: BTreeMap<u8, usize>,
-    /// The round of the latest request.
+    /// The tag of the latest request.
     round: u8,
     /// Whether the node has failed to store a row.
     has_failed: bool,
 }
 
 impl RowRequests {
-    /// Registers a request, and returns its round. A round is a single byte, so the numbers repeat after
-    /// about 250 requests.
+    /// Registers a request, and returns its tag. A tag is a single byte, so the tags wrap around after about
+    /// 250 requests.
     fn add(&mut self) -> u8 {
         self.round = self.round.wrapping_add(1).max(SENDING_ROWS);
         *self.outstanding.entry(self.round).or_default() += 1;
         self.round
     }
 
-    /// Registers a reply. Returns whether a request of that `round` was outstanding.
+    /// Registers a reply. Returns whether a request with the tag `round` was outstanding.
     fn remove(&mut self, round: u8) -> bool {
         let Some(count) = self.outstanding.get_mut(&round) else { return false };
         *count -= 1;
@@ -70,8 +71,8 @@ impl CommitOp {
         if self.members.is_some()
             && self.participants.get(&local).is_none_or(|state| *state == Participant::Rejected)
         {
-            // This node has prepared no rows, so its entry in the transaction table only holds the key locks.
-            // Release them.
+            // This node has prepared no rows, so its entry in the transaction table holds nothing but the key
+            // locks. Release those locks.
             cx.env.cancel_intent(cx.shell, cx.now.mono, self.id);
         }
         let mut non_participants = BTreeSet::new();
@@ -103,8 +104,8 @@ impl CommitOp {
         self.advance(cx)
     }
 
-    /// Sends the participant `node` the decision if it has prepared, or the rows if it holds no intent. Does
-    /// nothing if the participant is in any other state.
+    /// Sends the decision to the participant `node` if that node has prepared, or sends the rows if the node
+    /// holds no intent. Does nothing if the participant is in any other state.
     pub(super) fn send_decision_or_rows(&mut self, cx: &mut Context<'_>, node: NodeId) {
         match self.participants.get(&node) {
             Some(Participant::Prepared) => {
@@ -131,8 +132,8 @@ impl CommitOp {
         }
     }
 
-    /// Sends `node` the rows of keys that it stores. If `is_participant` is set, these are the keys that
-    /// `node` was asked to prepare. Otherwise they are the keys that it was not asked to prepare.
+    /// Sends `node` the transaction's rows for some of the keys that `node` stores: if `is_participant` is
+    /// set, for the keys that it was asked to prepare, and otherwise for the remaining keys.
     fn send_rows(&mut self, cx: &mut Context<'_>, node: NodeId, is_participant: bool) {
         let requests = self.row_requests.entry(node).or_default();
         for (part, progress) in
@@ -163,9 +164,9 @@ impl CommitOp {
         }
     }
 
-    /// Handles a node's reply to rows that it was sent. The quorums are checked only after the node has
-    /// answered all of these requests, because checking them after every reply would take time quadratic in
-    /// the number of keys.
+    /// Handles a node's reply to a request to store rows. The quorums are checked only after the node has
+    /// answered all such requests, because checking them after every reply would take time quadratic in the
+    /// number of keys.
     pub(super) fn on_rows_reply(&mut self, cx: &mut Context<'_>, response: &Response) -> Action {
         let node = response.from;
         let Some(requests) = self.row_requests.get_mut(&node) else { return Action::Wait };
@@ -188,8 +189,9 @@ impl CommitOp {
         self.advance(cx)
     }
 
-    /// Resends the decision to participants that were busy, and cancels the prepare requests that are still
-    /// unanswered after [`STRAGGLER_TIMEOUT`].
+    /// Resends the decision to participants that were too busy to store it. Also cancels the prepare requests
+    /// that are still unanswered after [`STRAGGLER_TIMEOUT`], and sends the rows to those participants
+    /// instead.
     pub(super) fn handle_stragglers(&mut self, cx: &mut Context<'_>, decided_at: MonoMicros) {
         let is_late = cx.now.mono >= decided_at.max(self.allowed_until) + STRAGGLER_TIMEOUT;
         for (node, participant) in self.participants.clone() {
@@ -234,8 +236,8 @@ impl CommitOp {
     }
 
     /// Stores hints for the replicas that may lack rows. Then deletes the transaction's Paxos records, but
-    /// only if every participant that had prepared when *commit* was proposed has applied the rows. A
-    /// participant that has not applied them may still need the records to learn the decision.
+    /// only if the rows have been applied by all participants that had prepared when *commit* was proposed. A
+    /// participant that still holds the intent may need the records to learn the decision.
     pub(super) fn finish_apply(&self, cx: &mut Context<'_>) {
         self.store_missing_hints(cx);
         let has_applied = |node: &NodeId| self.participants.get(node) == Some(&Participant::Applied);

@@ -63,9 +63,10 @@ impl CommitOp {
         self.advance(cx)
     }
 
-    /// Whether validation could overlook rows that a read at the client's read level would return. That is
-    /// the case if the level is ALL, if the level is QUORUM and a key is not validated, or if a replica is
-    /// still waiting for hinted handoff.
+    /// Whether the transaction, having read its keys from a single replica, may have missed rows that a read
+    /// at the client's read level would return, without validation detecting this. That can happen in three
+    /// cases: the read level is ALL; the read level is QUORUM and some key is not validated; or a replica of
+    /// some key is still waiting for hinted handoff.
     fn may_have_missed_rows(&self, cx: &Context<'_>) -> bool {
         let read = self.levels.read;
         self.parts.iter().zip(&self.key_progress).any(|(part, progress)| {
@@ -86,8 +87,8 @@ impl CommitOp {
     /// Chooses the nodes that take part in the commit, or returns `None` if no written key has to be
     /// prepared.
     ///
-    /// The acceptors are the replicas of one key. A key of which this node is a replica is preferred, since
-    /// this node's own vote then saves a round trip.
+    /// The acceptors are the replicas of one key. If possible, it is a key that this node stores. This node
+    /// is then an acceptor itself, and its own vote saves a round trip.
     fn choose_members(&self, cx: &Context<'_>) -> Option<TransactionMembers> {
         let local = cx.env.config.node;
         self.written_parts().find(|(_, progress)| progress.participants != 0)?;
@@ -131,8 +132,9 @@ impl CommitOp {
         );
     }
 
-    /// Records a node's reply to a prepare request, to a request for its vote or to the announcement of the
-    /// decision. Also handles the notification that a node will send no more replies.
+    /// Records a node's reply to one of three requests: the prepare request, the request for its vote, or the
+    /// announcement of the decision. Also handles `Content::PeerLost`, which means that the node will send no
+    /// more replies.
     pub(super) fn record_reply(&mut self, cx: &mut Context<'_>, response: &Response) {
         let (node, content) = (response.from, &response.content);
         if matches!(content, Content::PeerLost) {
@@ -150,8 +152,8 @@ impl CommitOp {
                 Participant::Applied
             }
             (Participant::Voting, VOTING, _) => Participant::Prepared,
-            // The participant is still persisting another request for this transaction, which a recovery has
-            // sent. The next call of `on_slow` resends the decision.
+            // The participant is still persisting the result of another Paxos request, sent by a node that is
+            // recovering this transaction. The next call of `on_slow` resends the decision.
             (Participant::Applying, DECIDING, Content::Failed(Reason::Busy)) => {
                 self.participants.insert(node, Participant::Prepared);
                 return;
@@ -237,9 +239,9 @@ impl CommitOp {
         }
         let Some(members) = &self.members else { return self.begin_apply(cx) };
         if cx.now.mono > self.allowed_until + cx.env.config.timeout {
-            // The deadline has passed unnoticed, so this process must have been paused. In the meantime,
-            // another node may have aborted the transaction and deleted the Paxos records without waiting for
-            // this node. Proposing *commit* now could contradict that abort.
+            // The deadline has passed without its timer firing, so this process must have been paused. In the
+            // meantime, another node may have aborted the transaction and deleted the Paxos records without
+            // waiting for this node. Proposing *commit* now could contradict that abort.
             return self.retry_with_fresh_reads(cx);
         }
         let local = cx.env.config.node;
@@ -280,17 +282,19 @@ impl CommitOp {
             }
             // After a failed write, the vote may or may not be on disk.
             (Content::Failed(Reason::Storage | Reason::DiskFull { .. }), _) => self.time_out(),
-            // A recovery has already started a higher ballot, so this node has not voted at ballot zero.
+            // A node that is recovering the transaction has already started a higher ballot, so this node has
+            // not voted at ballot zero.
             _ => self.retry_with_fresh_reads(cx),
         }
     }
 
     /// Requests a vote for *commit* from each acceptor that has already prepared. An acceptor that prepares
-    /// later is not asked. By then a recovery may have aborted the transaction and deleted its Paxos records,
-    /// and that acceptor's vote could commit it after all.
+    /// later is not asked, because by then another node may have recovered the transaction, aborted it and
+    /// deleted its Paxos records. The vote of the late acceptor could then commit a transaction that has
+    /// already been aborted.
     fn propose(&mut self, cx: &mut Context<'_>, own_vote: Option<PaxosReply>) -> Action {
-        // Check again for a decision, because another worker of this node may receive one from a recovery at
-        // any moment.
+        // Check again for a decision, because another worker of this node may at any moment receive one from
+        // a node that is recovering the transaction.
         match self.learned_decision.get() {
             Some(Decision::Commit) => return self.begin_apply(cx),
             Some(Decision::Abort) => return self.retry_with_fresh_reads(cx),
@@ -320,18 +324,19 @@ impl CommitOp {
         let Phase::Proposing(proposer) = &mut self.phase else {
             unreachable!("only called in the proposing phase")
         };
-        // A decision that this node has stored and acknowledged takes precedence over the votes. Once it has
-        // been acknowledged, the other nodes may delete their Paxos records, and from then on they reply as
-        // if the transaction had never received a vote.
+        // A decision that this node has stored and acknowledged takes precedence over the votes. Once the
+        // decision has been acknowledged, the other nodes may delete their Paxos records, and from then on
+        // they reply as if the transaction had never received a vote.
         match self
             .learned_decision
             .get()
             .map_or_else(|| proposer.advance(), |decision| NextStep::Decided(*decision))
         {
             NextStep::Decided(Decision::Commit) => self.begin_apply(cx),
-            // If this node is outside the ring, the other nodes delete their Paxos records without waiting
-            // for its acknowledgment. They may therefore have committed the transaction and then forgotten
-            // it, so the outcome is unknown.
+            // If this node is not in the ring, for example because it has not joined yet, the other nodes
+            // delete their Paxos records without waiting for its acknowledgment. They may therefore have
+            // committed the transaction and deleted the records, after which a later ballot finds no votes
+            // and decides *abort*. The real outcome is thus unknown.
             NextStep::Decided(Decision::Abort) if !cx.env.ring.contains(cx.env.config.node) => {
                 self.time_out()
             }
