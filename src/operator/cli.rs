@@ -243,8 +243,10 @@ fn dev_command() -> Command {
                 .value_name("PORT")
                 .default_value("6379")
                 .value_parser(value_parser!(u16).range(1..))
-                .help("Client port of the first node; each further node uses the next port. A node's \
-                       peer port is its client port + 10000"),
+                .help(
+                    "Client port of the first node; each further node uses the next port. A node's \
+                       peer port is its client port + 10000",
+                ),
         )
         .arg(
             Arg::new("dir")
@@ -254,12 +256,9 @@ fn dev_command() -> Command {
                 .value_parser(value_parser!(PathBuf))
                 .help("Directory for data and logs, which are kept between runs"),
         )
-        .arg(
-            Arg::new("tls")
-                .long("tls")
-                .action(ArgAction::SetTrue)
-                .help("Require TLS for clients and between nodes, with a test CA and certificate generated in --dir"),
-        )
+        .arg(Arg::new("tls").long("tls").action(ArgAction::SetTrue).help(
+            "Require TLS for clients and between nodes, with a test CA and certificate generated in --dir",
+        ))
         .arg(
             Arg::new("flags")
                 .value_name("SERVER FLAGS")
@@ -270,14 +269,11 @@ fn dev_command() -> Command {
 }
 
 fn status_command() -> Command {
-    query_command(
-        "status",
-        "Show the cluster's health, and each node's state, address and share of the ring",
-    )
-    .arg(Arg::new("can-stop").long("can-stop").action(ArgAction::SetTrue).help(
-        "Check whether it is safe to stop a node: exit with status 0 only if every key would remain \
+    query_command("status", "Show the cluster's health, and each node's state, address and share of the ring")
+        .arg(Arg::new("can-stop").long("can-stop").action(ArgAction::SetTrue).help(
+            "Check whether it is safe to stop a node: exit with status 0 only if every key would remain \
          readable and writable, whichever single node is stopped",
-    ))
+        ))
 }
 
 fn repair_command() -> Command {
@@ -350,14 +346,10 @@ fn topology_command() -> Command {
         "set",
         "Change the cluster's replication factor, or one node's share of the data or its rack",
     )
-    .arg(
-        Arg::new("parts")
-            .value_name("[NODE] NAME=VALUE")
-            .num_args(1..=3)
-            .required(true)
-            .help("Either rf=N (the replication factor), or a node's ID or address followed by vnodes=N (its \
-                   number of virtual nodes), rack=NAME or both"),
-    );
+    .arg(Arg::new("parts").value_name("[NODE] NAME=VALUE").num_args(1..=3).required(true).help(
+        "Either rf=N (the replication factor), or a node's ID or address followed by vnodes=N (its \
+                   number of virtual nodes), rack=NAME or both",
+    ));
     transition_command("topology", "Show or control ring transitions (rebalancing)")
         .args_conflicts_with_subcommands(true)
         .subcommand(transition_command("cancel", "Cancel pending ring transitions and keep the old ring"))
@@ -368,9 +360,14 @@ fn topology_command() -> Command {
                 "Remove permanently lost nodes by force when the remaining nodes are not a majority of the \
                  nodes on the ring. Data that was stored only on the removed nodes is lost",
             )
-            .arg(Arg::new("without").long("without").value_name("NODE").num_args(1..).required(true).help(
-                "The lost nodes, each given by its ID, a unique prefix of the ID, or its address",
-            )),
+            .arg(
+                Arg::new("without")
+                    .long("without")
+                    .value_name("NODE")
+                    .num_args(1..)
+                    .required(true)
+                    .help("The lost nodes, each given by its ID, a unique prefix of the ID, or its address"),
+            ),
         )
 }
 

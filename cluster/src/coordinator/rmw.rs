@@ -68,9 +68,7 @@ enum RmwPhase {
     /// The reply has been sent, and the operation continues in the background. It still waits for the local
     /// commit and, unless `is_overdue` is set, for the remaining acknowledgments. `is_overdue` is set once
     /// the deadline has passed, or if there are no acknowledgments to wait for.
-    Background {
-        is_overdue: bool,
-    },
+    Background { is_overdue: bool },
 }
 
 /// A read-modify-write on its primary.

@@ -42,7 +42,7 @@ pub(crate) struct Env {
     /// The enabled planted bug: a deliberate defect that tests the checkers.
     pub(crate) mutation: Option<Mutation>,
     /// See [`SimulationOptions::trace`](crate::SimulationOptions::trace).
-    pub(crate) trace: Option<(f64, f64)>,
+    pub(crate) trace: Option<crate::Trace>,
     /// The indices of the keys on which a write has exceeded the limit on siblings, so that only the newest
     /// sibling was kept. `World` passes the indices on to the checkers after each event.
     pub(crate) merged_siblings: Vec<usize>,

@@ -65,3 +65,4 @@ pub use rejections::RejectionCounts;
 pub use report::SimulationReport;
 pub use runner::{SeedFailure, replay_command, run_seed, run_seeds};
 pub use split::{PartitionSideStats, SplitReport, split};
+pub use trace::Trace;

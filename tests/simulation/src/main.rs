@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use gyre_simulation::{
-    Mutation, SeedFailure, SimulationOptions, SimulationReport, crash, freeze, grow, replay_command,
+    Mutation, SeedFailure, SimulationOptions, SimulationReport, Trace, crash, freeze, grow, replay_command,
     run_seed, run_seeds, split,
 };
 
@@ -144,7 +144,11 @@ fn parse(args: impl Iterator<Item = String>) -> Result<Arguments, String> {
         has_ring_changes,
         has_client_caching,
         has_transactions,
-        trace: values.get("--trace").map(|text| parse_period(text)).transpose()?,
+        trace: values
+            .get("--trace")
+            .map(|text| parse_period(text))
+            .transpose()?
+            .map(|seconds| Trace { seconds, print: |line| println!("{line}") }),
     };
     Ok(Arguments {
         seeds: seed.map_or(from..from + count, |seed| seed..seed + 1),

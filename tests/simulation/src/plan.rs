@@ -17,7 +17,7 @@ use crate::split::{PARTITION_DURATION, PARTITION_START};
 use crate::transactions::TransactionSettings;
 
 /// The parameters that the caller fixes. The seed determines the rest.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct SimulationOptions {
     /// The number of nodes, from 1 to 1,000.
     pub nodes: Option<usize>,
@@ -33,15 +33,15 @@ pub struct SimulationOptions {
     pub has_client_caching: bool,
     /// Whether clients run only the transaction workload.
     pub has_transactions: bool,
-    /// The start and end of a period, in simulated seconds, whose events are printed.
-    pub trace: Option<(f64, f64)>,
+    /// The period whose events are reported.
+    pub trace: Option<crate::Trace>,
 }
 
 /// All parameters of a run, fixed before it starts.
 #[derive(Clone, Debug)]
 pub(crate) struct RunPlan {
     pub(crate) seed: u64,
-    pub(crate) trace: Option<(f64, f64)>,
+    pub(crate) trace: Option<crate::Trace>,
     pub(crate) nodes: usize,
     /// The number of nodes that initially own the ring.
     pub(crate) owners: usize,

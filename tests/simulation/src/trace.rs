@@ -9,9 +9,17 @@ use crate::environment::Env;
 use crate::event::Event;
 use crate::queue::SECOND;
 
+/// A period of a run, and the function that receives one line for each of its events.
+#[derive(Clone, Copy, Debug)]
+pub struct Trace {
+    /// The start and the end of the period, in simulated seconds.
+    pub seconds: (f64, f64),
+    pub print: fn(Arguments<'_>),
+}
+
 impl Env {
     fn is_tracing(&self) -> bool {
-        self.trace.is_some_and(|(from, to)| (from..to).contains(&self.seconds()))
+        self.trace.is_some_and(|Trace { seconds: (from, to), .. }| (from..to).contains(&self.seconds()))
     }
 
     fn seconds(&self) -> f64 {
@@ -20,8 +28,8 @@ impl Env {
 
     /// Prints `line` with the current time, if the time is within the traced period.
     pub(crate) fn trace(&self, line: Arguments<'_>) {
-        if self.is_tracing() {
-            println!("{:.6} {line}", self.seconds());
+        if let Some(trace) = self.trace.filter(|_| self.is_tracing()) {
+            (trace.print)(format_args!("{:.6} {line}", self.seconds()));
         }
     }
 
