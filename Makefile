@@ -1,7 +1,7 @@
 # These targets work on a fresh Debian or Ubuntu machine, because missing system packages are installed first.
 #
 #   make run    start a local three-node cluster, ready for redis-cli
-#   make test   run all the tests that CI runs
+#   make test   run the tests that CI runs
 #
 # To keep Cargo's build output outside the checkout, set CARGO_TARGET_DIR.
 
@@ -22,9 +22,13 @@ PORT ?= 6379
 # The number of random seeds, and thus of simulated clusters, that `make simulate` runs.
 SEEDS ?= 1000
 FUZZ_SECONDS ?= 3600
-# The number of entry nodes (1 to 3): `make compat` tests each Redis client library this many times, and
-# connects it to a different node of the three-node cluster each time.
-ENTRIES ?= 1
+# The number of entry nodes (1 to 3): `make nightly-compat` tests each Redis client library this many times,
+# and connects it to a different node of the three-node cluster each time.
+ENTRIES ?= 3
+# The fault scenarios that `make blackbox` runs, as test name filters: one for each kind of fault, and the
+# history checker. `make faults` runs them all.
+FAULTS = bit_rot::a_single_node clocks:: disk::deleting_keys frozen::a_frozen_node history::append history::bank \
+	history::counter despite_crashes_and_partitions when_nodes_are_killed_in_a_loop
 # The latest release. `make upgrade` tests an upgrade from that release to this build, so the two must have
 # the same data and network formats. The formats have changed since version 1.0.0, so `make upgrade` will not
 # work until 2.0.0 has been released.
@@ -36,10 +40,10 @@ WITH_ROCKSDB = ROCKSDB_LIB_DIR="$$(scripts/rocksdb.sh)"; export ROCKSDB_LIB_DIR 
 # Tests that start real server processes use the release binary, as users do.
 BLACKBOX = $(WITH_ROCKSDB) GYRE_BINARY="$(GYRE)" cargo test --workspace
 
-.PHONY: help deps build run test quick nightly check lint lint-pure unit simulate fuzz blackbox faults compat monitoring upgrade redis-suite jobs jobs-long commands bench static package package-check clean
+.PHONY: help deps build run test quick nightly nightly-simulation nightly-blackbox nightly-compat nightly-mutants nightly-fuzz check lint lint-pure unit simulate fuzz blackbox faults compat monitoring upgrade redis-suite jobs jobs-long commands bench static package package-check clean
 
 help: ## list the targets
-	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 12
+	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 20
 
 deps: ## install missing system packages
 	@scripts/install-deps.sh
@@ -50,20 +54,34 @@ build: deps ## build the server (about a quarter of an hour the first time)
 run: build ## start a local three-node cluster (NODES=3 PORT=6379); Ctrl-C stops it
 	$(GYRE) dev --nodes $(NODES) --port $(PORT)
 
-test: check blackbox compat ## run all the tests that CI runs
+test: check blackbox compat ## run the suite that guards a change, as CI does: at least one test of every kind
 
 quick: deps lint-pure ## check formatting, run the lints and tests that do not need RocksDB, and simulate 100 clusters (about 90 seconds)
 	cargo test -q $(PURE)
 	cargo run -q -p gyre-simulation --bin simulate -- --seeds 100
 
-nightly: ENTRIES = 3
-nightly: test monitoring package-check ## run `make test` and all slow checks: mutation tests, long simulations, long fault scenarios and fuzzing
+nightly: test nightly-simulation nightly-blackbox faults nightly-compat nightly-mutants nightly-fuzz monitoring package-check ## run `make test` and all slow checks; each of its parts can run alone
+
+nightly-simulation: deps ## run the long simulations and model checks, and the planted bugs that take longest to catch
 	$(WITH_ROCKSDB) cargo test --workspace --test seeds --test mutations --test transition --test commit -- --ignored
-	$(BLACKBOX) --test blackbox --test faults -- --ignored --test-threads 1
-	python3 compat/differential.py --binary $(GYRE) --seed new --rounds 5000
-	python3 compat/hostile.py --binary $(GYRE) --long
 	tests/models/rmw.py
+
+nightly-blackbox: build ## run the black-box tests that take minutes, and a short side-by-side benchmark
+	$(BLACKBOX) --test blackbox -- --ignored --test-threads 1
+	python3 compat/hostile.py --binary $(GYRE) --long
+	python3 benches/side_by_side.py --binary $(GYRE) --quick --only set,get --pipelines 16 --out $(TARGET)/bench-quick
+
+nightly-compat: build ## test every client library through every node and during rebalancing; compare with newer Redis and Valkey
+	python3 compat/run.py --binary $(GYRE) --entries $(ENTRIES)
+	python3 compat/rebalancing.py --binary $(GYRE)
+	python3 compat/differential.py --binary $(GYRE) --seed new --rounds 5000
+	for server in $$(scripts/newer-references.sh); do \
+		python3 compat/differential.py --binary $(GYRE) --redis $$server || exit 1; done
+
+nightly-mutants: deps ## check that the unit tests catch bugs that are planted in the source code
 	tests/mutants.py
+
+nightly-fuzz: deps ## fuzz each parser and decoder for 30 seconds
 	fuzz/run.sh 30
 
 check: deps lint unit ## run the checks that every commit must pass: formatting, lints, unit and property tests, and a benchmark smoke test
@@ -94,12 +112,11 @@ endif
 
 blackbox: build ## expose real server processes to outages, crashes and malicious input; smoke-test the demo, the operations guide and the benchmarks
 	$(BLACKBOX) --test blackbox
-	$(BLACKBOX) --test faults -- --test-threads 1
+	$(BLACKBOX) --test faults -- --test-threads 1 $(FAULTS)
 	python3 compat/tour.py --binary $(GYRE)
 	python3 compat/operations.py --binary $(GYRE)
 	python3 compat/hostile.py --binary $(GYRE)
 	python3 compat/fuzz_commands.py --binary $(GYRE)
-	python3 benches/side_by_side.py --binary $(GYRE) --quick --only set,get --pipelines 16 --out $(TARGET)/bench-quick
 	python3 benches/frameworks.py --binary $(GYRE) --quick
 
 faults: build ## run every fault scenario, including the long ones, and print the results (network faults need root)
@@ -107,12 +124,9 @@ faults: build ## run every fault scenario, including the long ones, and print th
 
 compat: build ## compare Gyre's replies with those of redis-server, and test existing Redis clients against a three-node cluster
 	python3 compat/differential.py --binary $(GYRE)
-	for server in $$(scripts/newer-references.sh); do \
-		python3 compat/differential.py --binary $(GYRE) --redis $$server || exit 1; done
 	python3 compat/dumps.py --binary $(GYRE) --redis redis-server $$(scripts/newer-references.sh | sed 's/^/--redis /')
 	python3 compat/suite.py --binary $(GYRE) --quick
-	python3 compat/run.py --binary $(GYRE) --entries $(ENTRIES)
-	python3 compat/rebalancing.py --binary $(GYRE)
+	python3 compat/run.py --binary $(GYRE) --entries 1 --quick --client redis-cli --client redis-py --client ioredis
 	python3 compat/client_cache.py --binary $(GYRE)
 	python3 compat/tls.py --binary $(GYRE)
 	python3 compat/rotation.py --binary $(GYRE)

@@ -133,6 +133,7 @@ fn deleted_and_expired_keys_are_purged_from_every_disk_and_can_be_written_again(
 }
 
 #[test]
+#[ignore = "long: make nightly"]
 fn nodes_that_are_down_block_tombstone_gc_and_resurrect_no_key_when_they_return() {
     // Two of the four nodes go down. The other two are not a majority, so they cannot mark the down nodes as
     // expired members.
@@ -173,6 +174,7 @@ fn nodes_that_are_down_block_tombstone_gc_and_resurrect_no_key_when_they_return(
 }
 
 #[test]
+#[ignore = "long: make nightly"]
 fn a_node_down_for_longer_than_the_grace_period_expires_and_rejoins_empty() {
     let mut cluster = Cluster::start_with(3, FLAGS);
     let mut client = cluster.client(0);
@@ -225,6 +227,7 @@ fn a_node_down_for_longer_than_the_grace_period_expires_and_rejoins_empty() {
 }
 
 #[test]
+#[ignore = "long: make nightly"]
 fn a_cluster_shut_down_for_longer_than_the_grace_period_keeps_its_data() {
     let mut cluster = Cluster::start_with(3, FLAGS);
     set_all(&mut cluster.client(0), 0..100);

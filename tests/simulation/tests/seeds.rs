@@ -50,6 +50,7 @@ fn the_same_seed_produces_the_same_trace() {
 }
 
 #[test]
+#[ignore = "long: make nightly"]
 fn runs_of_four_simulated_hours_pass() {
     let options = SimulationOptions { hours: Some(4.0), ..SimulationOptions::default() };
     expect_pass(run_seeds(0..4, options, THREADS, |_, _| ()), options);
@@ -58,6 +59,7 @@ fn runs_of_four_simulated_hours_pass() {
 /// Nodes are down for 2, 4, 80 and 200 hours, and `tombstone-grace` is 72 hours. To shorten the run, all
 /// these times are divided by 120.
 #[test]
+#[ignore = "long: make nightly"]
 fn tombstones_are_purged_without_resurrecting_data() {
     run_tombstone_gc(0..2);
 }
@@ -110,6 +112,7 @@ fn transactions_are_atomic_under_any_fault() {
 }
 
 #[test]
+#[ignore = "long: make nightly"]
 fn ten_nodes_join_a_cluster_of_fifty_despite_a_partition_during_the_transition() {
     let report = grow(0, 60).unwrap_or_else(|failure| panic!("seed 0 failed: {}", failure.message));
     println!("{report}");
@@ -121,6 +124,7 @@ fn ten_nodes_join_a_cluster_of_fifty_despite_a_partition_during_the_transition()
 }
 
 #[test]
+#[ignore = "long: make nightly"]
 fn simulations_of_a_cluster_of_100_nodes_pass() {
     let options = SimulationOptions { nodes: Some(100), ..SimulationOptions::default() };
     expect_pass(run_seeds(0..2, options, THREADS, |_, _| ()), options);
@@ -141,6 +145,7 @@ fn a_frozen_node_or_link_delays_operations_on_other_nodes_by_about_a_second() {
 }
 
 #[test]
+#[ignore = "long: make nightly"]
 fn reads_see_acknowledged_writes_while_nodes_crash_two_at_a_time() {
     let (mut stale_reads, mut reads) = (0, 0);
     for seed in 0..4 {
