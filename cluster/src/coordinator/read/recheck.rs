@@ -29,12 +29,14 @@ impl ReadRound {
         if !merged.has_counters() && merged.elements().is_none() {
             return Some(merged);
         }
-        let lacks_rows = |record| merged.rows_missing_in(record, cx.key).next().is_some();
+        let lacks_rows = |record: &Record| merged.rows_missing_in(record, cx.key).next().is_some();
         let lacking =
             self.replies.iter().enumerate().filter(|(_, reply)| reply.record().is_some_and(lacks_rows));
         let lacking = lacking.fold(0, |mask, (index, _)| mask | bit(index));
         let read_early = lacking & self.replicas.live_owners() & !self.last_read_replica;
-        if read_early == 0 {
+        // A quorum that has every row also had the earlier writes when it was read.
+        let is_on_quorum = self.is_met(|reply| reply.record().is_some_and(|record| !lacks_rows(record)));
+        if read_early == 0 || is_on_quorum {
             return Some(merged);
         }
         // Replies to earlier requests no longer count.
