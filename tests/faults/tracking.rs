@@ -27,7 +27,7 @@ fn an_isolated_node_invalidates_the_caches_of_its_clients() {
     network.cut(&[0], &[1, 2]);
     assert_eq!(writer.run("SET k new"), Reply::ok());
     let changed = Instant::now();
-    assert_eq!(reader.receive().unwrap(), invalidation(Reply::Null));
+    assert_eq!(reader.receive().unwrap(), invalidation(Reply::Array(vec![Reply::bulk("k")])));
     assert!(changed.elapsed() < STALENESS_MAX, "the invalidation took {:?}", changed.elapsed());
     network.heal();
     // Until the node has reconnected to its peers, it sends an invalidation right after the reply to every
