@@ -136,8 +136,8 @@ pub async fn refresh_users_on_all_nodes(cx: &CommandContext) {
 /// Asks every other member for its copy of the ACL users.
 pub async fn users_of_peers(worker: &Rc<Worker>) -> Vec<PeerCopy> {
     let decode = |reply: Option<Vec<u8>>| match reply.as_deref().map(|reply| reply.strip_prefix(HAS_COPY)) {
-        Some(Some(record)) => Record::decode(record).map_or(PeerCopy::NoReply, PeerCopy::Known),
-        Some(None) => PeerCopy::Unknown,
+        Some(Some(record)) => Record::decode(record).map_or(PeerCopy::NoReply, PeerCopy::HasCopy),
+        Some(None) => PeerCopy::NoCopy,
         None => PeerCopy::NoReply,
     };
     call_all_peers(worker, &[GET_USERS]).await.into_iter().map(decode).collect()

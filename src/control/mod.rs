@@ -513,8 +513,8 @@ async fn expire_member(node: Arc<Node>, ExpiryVote { member, incarnation }: Expi
 
 fn log_event(node: &Node, event: &ControlEvent) {
     match event {
-        ControlEvent::BootstrapWaiting(waiting) => {
-            tracing::info!(waiting, "waiting for the cluster to bootstrap");
+        ControlEvent::BootstrapWaiting(status) => {
+            tracing::info!(status, "waiting for the cluster to bootstrap");
         }
         ControlEvent::CorruptionDetected => {
             tracing::error!(

@@ -22,7 +22,7 @@ pub fn log(node: &Node) {
         workers = config.workers,
         appendfsync = crate::config::table::show_fsync(&config.appendfsync),
         replication_factor = config.replication_factor,
-        formed = node.is_bootstrapped(),
+        bootstrapped = node.is_bootstrapped(),
         "starting Gyre"
     );
     let (available, total) = (memory::available(), config.total_cache_bytes());

@@ -119,9 +119,9 @@ fn merge(earlier: &Record, read: &Record, purged_before: Hlc) -> Record {
 #[derive(Clone, Debug, PartialEq)]
 pub enum PeerCopy {
     /// The member's copy.
-    Known(Record),
+    HasCopy(Record),
     /// The member replied that it has no copy.
-    Unknown,
+    NoCopy,
     /// The member is down or did not reply, and may have a copy.
     NoReply,
 }
@@ -133,8 +133,8 @@ pub enum PeerCopy {
 /// reply. In that case, a new cluster is indistinguishable from one whose replicas have lost the users.
 fn combine_copies(copies: &[PeerCopy], read: &Record) -> Option<Record> {
     let known = copies.iter().filter_map(|copy| match copy {
-        PeerCopy::Known(record) => Some(record.clone()),
-        PeerCopy::Unknown | PeerCopy::NoReply => None,
+        PeerCopy::HasCopy(record) => Some(record.clone()),
+        PeerCopy::NoCopy | PeerCopy::NoReply => None,
     });
     let is_conclusive = encoded_users(read).next().is_some() || !copies.contains(&PeerCopy::NoReply);
     known.reduce(|all, one| all.merge(&one)).or(is_conclusive.then_some(Record::ABSENT))
@@ -170,15 +170,15 @@ async fn persist(node: &Node, record: Record) {
 
 #[cfg(test)]
 mod tests {
-    use super::PeerCopy::{Known, NoReply, Unknown};
+    use super::PeerCopy::{HasCopy, NoCopy, NoReply};
     use super::*;
 
     #[test]
     fn an_empty_read_is_trusted_only_if_a_member_has_sent_a_copy_or_all_members_have_replied() {
         let combined = |copies: &[PeerCopy]| combine_copies(copies, &Record::ABSENT);
         assert_eq!(combined(&[]), Some(Record::ABSENT));
-        assert_eq!(combined(&[Unknown, Unknown]), Some(Record::ABSENT));
-        assert_eq!(combined(&[Known(Record::ABSENT), NoReply]), Some(Record::ABSENT));
-        assert_eq!(combined(&[Unknown, Unknown, NoReply]), None);
+        assert_eq!(combined(&[NoCopy, NoCopy]), Some(Record::ABSENT));
+        assert_eq!(combined(&[HasCopy(Record::ABSENT), NoReply]), Some(Record::ABSENT));
+        assert_eq!(combined(&[NoCopy, NoCopy, NoReply]), None);
     }
 }

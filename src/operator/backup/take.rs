@@ -62,7 +62,7 @@ fn take_under_lock(target: &NodeClient, dir: &Path) -> Result<(), BackupError> {
     fs::rename(&backup.dir, &final_dir).map_err(file_error(&final_dir))?;
     sync(dir)?;
     println!(
-        "{}: {} keys from {} nodes, {} in total, {} downloaded, in {:.1} s",
+        "{}: keys: {}, nodes: {}, total size: {}, downloaded: {}, time: {:.1} s",
         final_dir.display(),
         HumanCount(keys),
         backup.nodes().len(),

@@ -148,7 +148,7 @@ fn text(status: &Json) -> String {
         get("bytes-received")
     );
     text += &format!(
-        "Merkle   the trees cover {} keys and use {} bytes; {} changed key ranges must be rehashed\n\n",
+        "Merkle   keys in the trees: {}; size of the trees: {} bytes; changed key ranges to rehash: {}\n\n",
         get("tree-keys"),
         get("tree-bytes"),
         get("dirty-segments")

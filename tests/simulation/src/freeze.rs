@@ -59,7 +59,9 @@ pub struct FreezeReport {
 /// Runs a cluster of `nodes` nodes for two simulated minutes, and freezes one node or link after another.
 /// `seed` determines all random choices.
 ///
-/// # Errors [`SeedFailure`] if a checker finds a violation, such as an increment that was applied twice, or
+/// # Errors
+///
+/// [`SeedFailure`] if a checker finds a violation, such as an increment that was applied twice, or
 /// one that was acknowledged but lost.
 pub fn freeze(seed: u64, nodes: usize) -> Result<FreezeReport, SeedFailure> {
     let mut world = World::new(RunPlan::for_freeze(seed, nodes));

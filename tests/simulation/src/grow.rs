@@ -42,7 +42,9 @@ pub struct GrowReport {
 
 /// Grows a cluster to `nodes` nodes. `seed` determines all random choices.
 ///
-/// # Errors [`SeedFailure`] if a checker finds a violation, or the ring transition does not complete in time.
+/// # Errors
+///
+/// [`SeedFailure`] if a checker finds a violation, or the ring transition does not complete in time.
 pub fn grow(seed: u64, nodes: usize) -> Result<GrowReport, SeedFailure> {
     let mut world = World::new(RunPlan::for_grow(seed, nodes));
     let owners = world.plan.owners;

@@ -42,7 +42,9 @@ pub fn run_seed(seed: u64, options: SimulationOptions) -> Result<SimulationRepor
 
 /// Runs `seeds` on `threads` threads until one fails. Calls `on_success` for each seed that passes.
 ///
-/// # Errors If any seed fails, the [`SeedFailure`] of the lowest seed that failed.
+/// # Errors
+///
+/// If any seed fails, the [`SeedFailure`] of the lowest seed that failed.
 pub fn run_seeds(
     seeds: std::ops::Range<u64>,
     options: SimulationOptions,

@@ -56,7 +56,9 @@ pub struct SplitReport {
 
 /// Partitions a cluster of `nodes` nodes into two halves. `seed` determines all random choices.
 ///
-/// # Errors [`SeedFailure`] if a checker finds a violation, such as a replica that lacks a row after all
+/// # Errors
+///
+/// [`SeedFailure`] if a checker finds a violation, such as a replica that lacks a row after all
 /// hints have been delivered.
 pub fn split(seed: u64, nodes: usize) -> Result<SplitReport, SeedFailure> {
     let mut world = World::new(RunPlan::for_split(seed, nodes));

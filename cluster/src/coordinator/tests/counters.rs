@@ -33,8 +33,8 @@ impl Harness {
         }
     }
 
-    /// Lets nodes 2 and 3 answer requests as replicas that hold the record `remote`, until the operation
-    /// `tag` has ended. Returns its outcome.
+    /// Delivers replies from nodes 2 and 3, which act as replicas that hold the record `remote`, until the
+    /// operation `tag` has ended. Returns its outcome.
     fn serve_all(&mut self, tag: Tag, remote: &Record) -> Outcome {
         for _ in 0..10 {
             for node in [2, 3] {

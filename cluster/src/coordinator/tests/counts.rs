@@ -18,7 +18,7 @@ fn keys(keys: u64) -> Vec<KeyCount> {
     vec![KeyCount::default(), KeyCount { keys, expiring: keys, ttl_ms: 10 * keys }]
 }
 
-/// Lets this node's store answer the oldest count request, reporting that each requested slot has one key.
+/// Delivers the local store's reply to the oldest count request: each requested slot has one key.
 /// Returns the requested slots.
 fn count_locally(harness: &mut Harness) -> SlotSet {
     let (ticket, slots) = harness.shell.counts.remove(0);

@@ -306,7 +306,7 @@ impl Harness {
         tag
     }
 
-    /// Lets the peer `node` forward an RMW to this node, with the request ID [`PEER_REQUEST_ID`].
+    /// Delivers an RMW that the peer `node` forwards to this node, with the request ID [`PEER_REQUEST_ID`].
     fn forward_from(&mut self, node: u64, rmw: Rmw<'_>, levels: impl Into<Levels>) {
         self.receive_rmw(node, rmw, levels, false);
     }
@@ -333,7 +333,7 @@ impl Harness {
         sent.map(|(at, sent)| (at, Message::decode(&sent.bytes).unwrap())).collect()
     }
 
-    /// Lets `node` answer its oldest unanswered request with the message that `reply` returns.
+    /// Delivers the message that `reply` returns as `node`'s reply to its oldest unanswered request.
     fn reply(&mut self, node: u64, reply: impl FnOnce(&Message<'_>, RequestId) -> Message<'static>) {
         let requests = self.requests(node);
         let (at, message) = requests.first().expect("the node has an unanswered request");
@@ -360,7 +360,7 @@ impl Harness {
         self.core.receive(&mut self.shell, self.now, NodeId(node), LINK, message);
     }
 
-    /// Lets `node` answer its oldest unanswered request as a replica that holds `record` would.
+    /// Delivers `node`'s reply to its oldest unanswered request, as from a replica that holds `record`.
     fn serve(&mut self, node: u64, record: &Record) {
         let record = record.clone();
         self.reply(node, |message, request| match message {
@@ -375,7 +375,7 @@ impl Harness {
         });
     }
 
-    /// Lets `node` answer its oldest unanswered request with a storage error.
+    /// Delivers a storage error as `node`'s reply to its oldest unanswered request.
     fn reject(&mut self, node: u64) {
         self.reply(node, |_, request| Message::Failed { request, reason: Reason::Storage });
     }

@@ -28,7 +28,7 @@ impl Harness {
         (receipt.acked, receipt.pending.is_none())
     }
 
-    /// Lets `node` acknowledge the oldest row that it was sent and has not acknowledged yet.
+    /// Delivers `node`'s acknowledgment of the oldest row that it was sent and has not acknowledged yet.
     fn acknowledge_row(&mut self, node: u64) {
         self.reply(node, |_, request| Message::Applied { request });
     }
@@ -39,7 +39,7 @@ impl Harness {
         self.rmw(&Rmw::Collection { commands: &commands }, (QUORUM, QUORUM))
     }
 
-    /// Lets `node` reply to every request of a transaction as a healthy participant would.
+    /// Delivers `node`'s replies to all requests of a transaction, as from a healthy participant.
     fn reply_as_participant(&mut self, node: u64) {
         let is_request =
             |message: &Message<'_>| matches!(message, Message::Prepare { .. } | Message::Paxos { .. });

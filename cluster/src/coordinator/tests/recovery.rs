@@ -64,7 +64,7 @@ impl Harness {
         self.shell.record != Some(Record::ABSENT)
     }
 
-    /// Lets node 3 read the harness's key from this node at `level`. Returns the replies that this node has
+    /// Delivers node 3's request to read the harness's key at `level`. Returns the replies that this node has
     /// sent immediately.
     fn read_for_peer(&mut self, level: impl Into<Level>) -> Vec<Message<'_>> {
         self.shell.responses.clear();

@@ -20,7 +20,7 @@ fn pending_cas(harness: &Harness) -> (CasMode, Version) {
     }
 }
 
-/// Lets node 2 reject the pending CAS with a conflict.
+/// Delivers node 2's reply that rejects the pending CAS with a conflict.
 fn reject(harness: &mut Harness) {
     harness.reply(2, |_, request| Message::Conflict { request });
 }

@@ -127,7 +127,7 @@ fn replies_to_unknown_requests_are_ignored() {
     assert!(harness.responses().is_empty() && harness.shell.finished.is_empty());
 }
 
-/// Lets node 2 send this node a compare-and-set (CAS) for a row that node 2 has computed from `record`.
+/// Delivers a compare-and-set (CAS) from node 2, for a row that node 2 has computed from `record`.
 fn receive_cas(harness: &mut Harness, record: &Record, mode: CasMode) {
     let name = harness.key.clone();
     let row = Row { key: KeyRef::new(0, name.as_bytes()), ..row(WALL_CLOCK.0 << 16) };

@@ -75,7 +75,7 @@ impl Harness {
         self.core.receive(&mut self.shell, self.now, NodeId(node), LINK, message);
     }
 
-    /// Lets node 2 ask this node to prepare `parts` of the transaction with the ID `id(started_at)`.
+    /// Delivers node 2's request to prepare `parts` of the transaction with the ID `id(started_at)`.
     /// `started_at` also serves as the request ID.
     pub(super) fn receive_prepare(&mut self, started_at: u64, parts: Vec<Part>) {
         let (id, quorum_mode, members) = (id(started_at), QuorumMode::Strict, Some(members()));
@@ -91,7 +91,7 @@ impl Harness {
         self.commit_batch(true);
     }
 
-    /// Lets `node` send this node the Paxos request `step` for the transaction with the ID `id(started_at)`.
+    /// Delivers `node`'s Paxos request `step` for the transaction with the ID `id(started_at)`.
     pub(super) fn receive_paxos(&mut self, node: u64, started_at: u64, step: PaxosRequest) {
         let members = step.creates_record().then(members);
         self.receive_from(

@@ -180,7 +180,7 @@ fn a_primary_that_was_paused_reads_again_before_it_replies() {
     assert!(matches!(harness.requests(peer)[..], [(_, Message::Cas { .. })]));
 }
 
-/// Lets node 2 forward an increment at the level ONE. This node must not start the increment after
+/// Delivers an increment that node 2 forwards at the level ONE. This node must not start the increment after
 /// `deadline`.
 fn receive_increment(harness: &mut Harness, request: u64, deadline: UnixMillis) {
     let name = harness.key.clone();
