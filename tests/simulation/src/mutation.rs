@@ -12,6 +12,8 @@ use gyre_cluster::rmw::context::CausalContext;
 use gyre_storage::siblings::Dot;
 use gyre_storage::{Hlc, KeyRef, Record};
 
+use crate::fault::FaultKind;
+
 /// A planted bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Mutation {
@@ -320,6 +322,15 @@ impl Mutation {
                 | Mutation::WatermarkNotAgreed
                 | Mutation::ExpiredMemberKeepsData
         )
+    }
+
+    /// The only fault of a run with this bug, if the usual mix of faults triggers the bug too rarely.
+    pub(crate) fn trigger(self) -> Option<FaultKind> {
+        match self {
+            Mutation::ActorReused => Some(FaultKind::DiskLosses),
+            Mutation::OldPrimaryAccepted => Some(FaultKind::FrozenLinks),
+            _ => None,
+        }
     }
 
     /// Whether the bug appears only during ring transitions.

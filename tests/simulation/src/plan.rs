@@ -245,8 +245,7 @@ impl RunPlan {
             sloppy_per_mille: if is_sparse { 1_000 } else { random.pick(&[0, 200, 500, 1_000]) },
             hot_per_mille: random.pick(&[0, 100, 600]),
             faults: match (is_fault_free, is_sparse) {
-                // This planted bug shows only after a disk loss, which is otherwise rare.
-                _ if options.mutation == Some(Mutation::ActorReused) => vec![FaultKind::DiskLosses],
+                _ if let Some(fault) = options.mutation.and_then(Mutation::trigger) => vec![fault],
                 (true, _) => Vec::new(),
                 (false, true) => faults(&mut random, &SPARSE_FAULTS),
                 (false, false) if is_long || random.chance(100) => faults(&mut random, &FaultKind::ALL),

@@ -101,7 +101,12 @@ fn assert_caught(is_chosen: impl Fn(Mutation) -> bool) {
         // `ReadsDoNotWait` lets a read see only part of a transaction. But each node applies its share of a
         // transaction's writes atomically, so the bug shows only in a cluster that is large enough for the
         // keys to have different replicas.
-        let nodes = (mutation == Mutation::ReadsDoNotWait).then_some(8);
+        let nodes = match mutation {
+            Mutation::ReadsDoNotWait => Some(8),
+            // The fewer nodes there are, the more often a stalled link leads to a key's primary.
+            Mutation::OldPrimaryAccepted => Some(3),
+            _ => None,
+        };
         let mutation_only =
             SimulationOptions { mutation: Some(mutation), nodes, ..SimulationOptions::default() };
         let options = SimulationOptions {
