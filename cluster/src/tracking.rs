@@ -14,7 +14,7 @@
 //! enough, because the other replicas may still serve the old value at that point.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound::{Excluded, Unbounded};
+use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -92,6 +92,8 @@ pub struct TrackingTable {
     /// The `BCAST` prefixes of each client. A client is notified of writes to every key that matches one of
     /// its prefixes, even if it has never read the key.
     prefixes: BTreeMap<ClientId, Vec<Vec<u8>>>,
+    /// The inverse of `prefixes`, so that a write need not be compared with every prefix.
+    clients_by_prefix: BTreeMap<Vec<u8>, BTreeSet<ClientId>>,
     /// Whether writes are being reported within the staleness bound. While they are not, clients must not
     /// cache anything.
     is_up_to_date: bool,
@@ -135,16 +137,45 @@ impl TrackingTable {
 
     /// The number of distinct tracked prefixes.
     pub fn count_prefixes(&self) -> usize {
-        self.prefixes.values().flatten().collect::<BTreeSet<_>>().len()
+        self.clients_by_prefix.len()
     }
 
     /// Replaces the `BCAST` prefixes of `client` with `prefixes`.
     pub fn set_prefixes(&mut self, client: ClientId, prefixes: Vec<Vec<u8>>) {
-        if prefixes.is_empty() {
-            self.prefixes.remove(&client);
-        } else {
+        for previous in self.prefixes.remove(&client).unwrap_or_default() {
+            if let Some(clients) = self.clients_by_prefix.get_mut(&previous)
+                && clients.remove(&client)
+                && clients.is_empty()
+            {
+                self.clients_by_prefix.remove(&previous);
+            }
+        }
+        for prefix in &prefixes {
+            self.clients_by_prefix.entry(prefix.clone()).or_default().insert(client);
+        }
+        if !prefixes.is_empty() {
             self.prefixes.insert(client, prefixes);
         }
+    }
+
+    /// The clients that track a prefix of `key`.
+    fn clients_tracking(&self, key: &[u8]) -> BTreeSet<ClientId> {
+        // The matching prefixes sort before the key, shortest first. Each step visits the greatest prefix
+        // below `bound`, and then skips all that differ from the key at the same byte or later.
+        let (mut matching, mut bound) = (BTreeSet::new(), Included(key));
+        while let Some((prefix, clients)) =
+            self.clients_by_prefix.range::<[u8], _>((Unbounded, bound)).next_back()
+        {
+            let common_len = prefix.iter().zip(key).take_while(|(one, other)| one == other).count();
+            let (common, _) = key.split_at(common_len);
+            bound = if common_len == prefix.len() {
+                matching.extend(clients);
+                Excluded(common)
+            } else {
+                Included(common)
+            };
+        }
+        matching
     }
 
     /// Whether clients may currently cache the values that they read.
@@ -281,15 +312,9 @@ impl TrackingTable {
         let mut invalidations: Vec<Invalidation> =
             stale.into_iter().filter_map(|id| self.set_cached(id, None)).collect();
         let mut shared_name = None;
-        for (&client, prefixes) in &self.prefixes {
-            if prefixes.iter().any(|prefix| key.key.starts_with(prefix)) {
-                let name = shared_name.get_or_insert_with(|| Bytes::copy_from_slice(key.key));
-                invalidations.push(Invalidation {
-                    client,
-                    key: Some(name.clone()),
-                    broadcast_db: Some(key.db),
-                });
-            }
+        for client in self.clients_tracking(key.key) {
+            let name = shared_name.get_or_insert_with(|| Bytes::copy_from_slice(key.key));
+            invalidations.push(Invalidation { client, key: Some(name.clone()), broadcast_db: Some(key.db) });
         }
         invalidations
     }
@@ -455,6 +480,19 @@ mod tests {
         (0..400).for_each(|client| table.set_prefixes(ClientId(client), vec![Vec::new()]));
         let invalidations = table.on_writes(std::iter::repeat_n((KeyRef::new(0, &name), version(5)), 2));
         assert_eq!(invalidations, Vec::from_iter((0..400).map(ClientId).map(Invalidation::all)));
+    }
+
+    #[test]
+    fn the_prefix_index_finds_the_same_clients_as_a_comparison_with_every_prefix() {
+        let word = |number: u128| format!("{number:b}").into_bytes().split_off(1);
+        let (mut table, numbers) = (TrackingTable::default(), || (1..32).filter(|number| number % 3 != 0));
+        (1..32).for_each(|number| table.set_prefixes(ClientId(number), vec![word(number)]));
+        (1..11).for_each(|third| table.set_prefixes(ClientId(3 * third), Vec::new()));
+        assert_eq!(table.count_prefixes(), numbers().count());
+        for key in (1..128).map(word) {
+            let expected = numbers().filter(|&number| key.starts_with(&word(number))).map(ClientId);
+            assert_eq!(table.clients_tracking(&key), expected.collect());
+        }
     }
 
     #[test]
