@@ -428,7 +428,7 @@ mod tests {
     #[test]
     fn well_known_errors_are_explained_with_a_remedy() {
         assert!(explain("\"NOAUTH\": HELLO must be called with …").contains("--password"));
-        assert!(explain("unexpected end of file").contains("for peers"));
+        assert!(explain("unexpected end of file").contains("peer port"));
         assert!(explain("Resource temporarily unavailable (os error 11)").contains("in time"));
         assert!(explain("received corrupt message of type InvalidContentType").contains("TLS"));
         assert_eq!(explain("Connection refused"), "Connection refused");
