@@ -148,7 +148,7 @@ fn parse(args: impl Iterator<Item = String>) -> Result<Arguments, String> {
             .get("--trace")
             .map(|text| parse_period(text))
             .transpose()?
-            .map(|seconds| Trace { seconds, print: |line| println!("{line}") }),
+            .map(|seconds| Trace { seconds, report: |line| println!("{line}") }),
     };
     Ok(Arguments {
         seeds: seed.map_or(from..from + count, |seed| seed..seed + 1),

@@ -14,7 +14,7 @@ use crate::queue::SECOND;
 pub struct Trace {
     /// The start and the end of the period, in simulated seconds.
     pub seconds: (f64, f64),
-    pub print: fn(Arguments<'_>),
+    pub report: fn(Arguments<'_>),
 }
 
 impl Env {
@@ -29,7 +29,7 @@ impl Env {
     /// Prints `line` with the current time, if the time is within the traced period.
     pub(crate) fn trace(&self, line: Arguments<'_>) {
         if let Some(trace) = self.trace.filter(|_| self.is_tracing()) {
-            (trace.print)(format_args!("{:.6} {line}", self.seconds()));
+            (trace.report)(format_args!("{:.6} {line}", self.seconds()));
         }
     }
 
