@@ -33,7 +33,7 @@ fn forwarded_as_failover(harness: &Harness, node: u64) -> Option<bool> {
     }
 }
 
-/// Delivers `node`'s refusal to act as primary for the RMW that was forwarded to it.
+/// Delivers the reply in which `node` declines to act as primary for the RMW that was forwarded to it.
 fn decline(harness: &mut Harness, node: u64) {
     harness.reply(node, |_, request| Message::Failed { request, reason: Reason::NotReplica });
 }
