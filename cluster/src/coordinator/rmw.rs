@@ -25,6 +25,7 @@ mod events;
 mod failover;
 mod group;
 mod locking;
+mod priority;
 mod resolve;
 
 use gyre_storage::siblings::Dot;
@@ -101,6 +102,8 @@ pub(crate) struct RmwOp {
     is_reserved: bool,
     /// How many times the operation has tried to resolve that CAS.
     resolve_attempts: u8,
+    /// Whether the operation has asked the other replicas for [priority] over transactions.
+    has_requested_priority: bool,
     /// Whether the operation is at the front of the [queue of increments](locking).
     is_queue_head: bool,
     /// Whether this node *abstains*: it could not read the key from its store, so it does not count toward
@@ -139,6 +142,7 @@ impl RmwOp {
             is_locked: false,
             is_reserved: false,
             resolve_attempts: 0,
+            has_requested_priority: false,
             is_queue_head: false,
             is_abstaining: false,
             base_record: Record::ABSENT,
@@ -463,6 +467,7 @@ impl RmwOp {
                             return self.reject();
                         }
                         cx.env.statistics.conflict_retries += 1;
+                        self.request_priority(cx);
                         self.start_quorum_read(cx)
                     }
                 }
@@ -500,6 +505,7 @@ impl RmwOp {
     /// or if it has succeeded and some replicas have not acknowledged the row yet.
     fn finalize(&mut self, cx: &mut Context<'_>, action: Action) -> Action {
         let Action::Finish(mut outcome) = action else { return action };
+        self.release_priority(cx);
         if let (Outcome::Failed(_), Some(_)) = (&outcome, self.failed_over) {
             // The previous primary may have applied the RMW.
             outcome = Outcome::Failed(Failure::Timeout { needed: self.write_quorum().needed(), acked: 0 });

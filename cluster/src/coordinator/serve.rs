@@ -74,6 +74,14 @@ impl Coordinator {
                 self.serve_read(shell, now, ticket(request, PeerReplyKind::DigestReply), key, level);
             }
             Message::Failover { key_hash, requested_at } => shell.record_failover(key_hash, requested_at),
+            Message::RmwPriority { key_hash, is_requested } => {
+                let (transactions, duration) = (&self.env.config.transactions, self.env.config.stall_timeout);
+                if is_requested {
+                    transactions.grant_priority(key_hash, from, now.mono, duration);
+                } else {
+                    transactions.revoke_priority(key_hash, from);
+                }
+            }
             Message::Rmw {
                 request,
                 key,

@@ -154,6 +154,7 @@ impl<'a> Reader<'a> {
                 receipt: self.receipt()?,
                 result: self.rmw_result()?,
             },
+            kind::RMW_PRIORITY => Message::RmwPriority { key_hash: self.u64()?, is_requested: self.bool()? },
             kind::FAILOVER => Message::Failover { key_hash: self.u64()?, requested_at: Hlc(self.u64()?) },
             kind::CLOSING => Message::Closing,
             kind::IN_PROGRESS => Message::InProgress { request: self.request()? },

@@ -110,6 +110,11 @@ impl Message<'_> {
                 put_u64(out, *key_hash);
                 put_u64(out, requested_at.0);
             }
+            Message::RmwPriority { key_hash, is_requested } => {
+                out.push(kind::RMW_PRIORITY);
+                put_u64(out, *key_hash);
+                out.push(u8::from(*is_requested));
+            }
             Message::Closing => out.push(kind::CLOSING),
             Message::InProgress { request } => put_header(out, kind::IN_PROGRESS, *request),
             Message::Failed { request, reason } => put_failed(out, *request, *reason),

@@ -10,6 +10,7 @@ mod failover;
 mod fence;
 mod groups;
 mod hint_holders;
+mod priority;
 mod reads;
 mod receipts;
 mod recovery;
@@ -126,7 +127,8 @@ impl Shell for MockShell {
         }
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
-        self.sent.push(Sent { to, bytes, is_answered: false });
+        // A request for priority expects no reply.
+        self.sent.push(Sent { to, bytes, is_answered: matches!(message, Message::RmwPriority { .. }) });
         true
     }
 

@@ -50,6 +50,10 @@ pub(super) fn validate(cx: &mut Context<'_>, part: &Part, quorum_mode: QuorumMod
     {
         return Some(Validation::Failed(reason));
     }
+    let prioritized_primary = table.prioritized_primary(key.hash64(), cx.now.mono);
+    if part.needs_validation && prioritized_primary.is_some_and(|primary| cx.env.is_alive(primary)) {
+        return Some(Validation::Failed(Reason::Busy));
+    }
     if part.writes() && !cx.shell.begin_rmw(key, part.rows.newest_version()) {
         return Some(Validation::Changed);
     }

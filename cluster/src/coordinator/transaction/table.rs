@@ -8,10 +8,12 @@
 //!
 //! The table also lists the *reserved* keys. A primary reserves a key while the outcome of its
 //! compare-and-set on that key is unknown, so that no other write of the key is accepted in the meantime.
+//! Finally, it lists the keys on which a read-modify-write has priority over new transactions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use gyre_storage::{Hlc, Version};
 use parking_lot::{Mutex, MutexGuard};
@@ -20,6 +22,7 @@ use super::key_locks::KeyLocks;
 use super::participant::PendingWrite;
 use crate::level::QuorumMode;
 use crate::message::Reason;
+use crate::node::NodeId;
 use crate::time::MonoMicros;
 use crate::transaction::paxos::{Ballot, Decision, TransactionRecord};
 use crate::transaction::{Part, TransactionId, TransactionMembers};
@@ -32,8 +35,8 @@ const FILTER_BUCKETS: usize = 4_096;
 #[derive(Debug)]
 pub struct TransactionTable {
     state: Mutex<State>,
-    /// For each bucket, the number of blocked or reserved keys that hash to it. If the count in a key's
-    /// bucket is zero, as it usually is, an operation on that key need not lock `state`.
+    /// For each bucket, the number of blocked, reserved or prioritized keys that hash to it. If the count in
+    /// a key's bucket is zero, as it usually is, an operation on that key need not lock `state`.
     filter: Box<[AtomicU32]>,
 }
 
@@ -46,6 +49,9 @@ pub(super) struct State {
     blocked_keys: BTreeMap<(u64, TransactionId), bool>,
     /// The hashes of the reserved keys.
     reserved: BTreeSet<u64>,
+    /// The hashes of the keys on which a read-modify-write has priority, each with the primary that has asked
+    /// for the priority and the time at which the priority expires.
+    prioritized: BTreeMap<u64, (NodeId, MonoMicros)>,
     /// How many entries were ever inserted.
     pub(super) inserted_count: u64,
 }
@@ -197,6 +203,36 @@ impl TransactionTable {
     pub(crate) fn release(&self, key_hash: u64) {
         assert!(self.lock().reserved.remove(&key_hash), "only a reserved key is released");
         self.bucket(key_hash).fetch_sub(1, Ordering::SeqCst);
+    }
+
+    /// Gives the read-modify-writes of `primary` priority over transactions on the keys that hash to
+    /// `key_hash`. The priority expires after `duration`, in case the message that revokes it is lost.
+    pub(crate) fn grant_priority(&self, key_hash: u64, primary: NodeId, now: MonoMicros, duration: Duration) {
+        let mut state = self.lock();
+        for (expired, _) in state.prioritized.extract_if(.., |_, (_, expires_at)| *expires_at <= now) {
+            self.bucket(expired).fetch_sub(1, Ordering::SeqCst);
+        }
+        if state.prioritized.insert(key_hash, (primary, now + duration)).is_none() {
+            self.bucket(key_hash).fetch_add(1, Ordering::SeqCst);
+        }
+    }
+
+    /// Ends the [priority](Self::grant_priority) on `key_hash`, if `primary` has it.
+    pub(crate) fn revoke_priority(&self, key_hash: u64, primary: NodeId) {
+        let mut state = self.lock();
+        if state.prioritized.get(&key_hash).is_some_and(|(holder, _)| *holder == primary) {
+            state.prioritized.remove(&key_hash);
+            self.bucket(key_hash).fetch_sub(1, Ordering::SeqCst);
+        }
+    }
+
+    /// The primary, if any, that has [priority](Self::grant_priority) on `key_hash` at `now`.
+    pub(super) fn prioritized_primary(&self, key_hash: u64, now: MonoMicros) -> Option<NodeId> {
+        if !self.may_block(key_hash) {
+            return None;
+        }
+        let (primary, expires_at) = *self.lock().prioritized.get(&key_hash)?;
+        (now < expires_at).then_some(primary)
     }
 
     /// Whether an intent or a reservation may block keys that hash to `key_hash`. This check does not lock
