@@ -34,6 +34,17 @@ use crate::tracking::ClientId;
 use local::LocalSubscriptions;
 use remote::RemoteSubscriptions;
 
+/// The limit on the [cost of matching](PubSubRouter::matching_cost) a channel name against all patterns. That
+/// many comparisons take about a tenth of a second.
+pub const MATCHING_COST_MAX: usize = 1 << 26;
+
+/// Whether a message on `channel` is matched against patterns whose costs per byte add up to `pattern_cost`.
+/// `PUBLISH` rejects a message that exceeds the limit. The limit is checked again here for keyspace
+/// notifications, and for patterns that the publisher's node did not know of yet.
+fn uses_patterns(kind: SubscriptionKind, channel: &[u8], pattern_cost: usize) -> bool {
+    kind == SubscriptionKind::Channel && pattern_cost.saturating_mul(channel.len()) <= MATCHING_COST_MAX
+}
+
 /// A reference-counted channel name or pattern.
 pub type ChannelName = Arc<[u8]>;
 
@@ -219,6 +230,14 @@ impl PubSubRouter {
         all.sort_unstable();
         all.dedup();
         all.len()
+    }
+
+    /// An upper bound on the byte comparisons that are needed to match `channel` against the patterns of either
+    /// this node's clients or the other nodes' clients. Above [`MATCHING_COST_MAX`], a message must be rejected,
+    /// because it would not reach the subscribers of patterns.
+    pub fn matching_cost(&self, kind: SubscriptionKind, channel: &[u8]) -> usize {
+        let pattern_cost = self.local.pattern_cost.max(self.remote.pattern_cost);
+        if kind == SubscriptionKind::Channel { pattern_cost.saturating_mul(channel.len()) } else { 0 }
     }
 
     /// The local recipients of a message on `channel`, in delivery order.

@@ -36,6 +36,9 @@ pub fn check(pattern: &[u8]) -> Result<(), CollectionError> {
 /// backtracks only to the latest `*`, so it takes O(pattern × text) time and constant stack space. Redis
 /// recurses once for each `*`, and to avoid a stack overflow it reports no match if a pattern needs more than
 /// 1,000 levels of recursion (CVE-2024-31228). Such a pattern matches normally here.
+///
+/// If a client chooses both the pattern and the text, limit the time with [`cost_per_byte`], or use a
+/// [`Matcher`].
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     // Remembering only the latest star suffices: a later star can consume anything that an earlier one could.
     let (mut pattern, mut text) = (pattern, text);
@@ -70,6 +73,106 @@ pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     }
 }
 
+/// The factor by which the time that [`matches()`] takes grows with the length of the text: at most this many
+/// bytes of `pattern` are compared with each byte of the text. It is 0 for a pattern such as `news.*`.
+pub fn cost_per_byte(pattern: &[u8]) -> usize {
+    pattern.iter().skip_while(|byte| **byte != b'*').skip(1).count()
+}
+
+/// A pattern that is compiled to match many texts, or long ones, in linear time. It accepts the same texts as
+/// [`matches()`].
+///
+/// Uses the Shift-And algorithm (Baeza-Yates and Gonnet, "A New Approach to Text Searching", 1992), which
+/// simulates a nondeterministic automaton with one bit per state. Bit *n* is set if the text so far matches
+/// the first *n* items (literal bytes, `?` or classes) that follow the first star.
+#[derive(Debug)]
+pub struct Matcher<'a> {
+    /// The items before the first star, which are matched directly.
+    head: &'a [u8],
+    /// For each byte value, the states that this byte can lead to. Empty if the pattern has no star.
+    entered_by: Vec<States>,
+    /// The states that are followed by a star, and so remain active whatever the next byte is.
+    looping: States,
+    /// The number of items after the first star, which is also the index of the accepting state.
+    item_count: usize,
+}
+
+/// A set of states of a [`Matcher`].
+type States = [u64; WILDCARD_PART_BYTES_MAX / 64];
+
+fn insert(states: &mut States, state: usize) {
+    *states.get_mut(state / 64).expect("the length of the pattern was checked") |= 1 << (state % 64);
+}
+
+fn contains(states: &States, state: usize) -> bool {
+    states.get(state / 64).is_some_and(|word| word & 1 << (state % 64) != 0)
+}
+
+impl<'a> Matcher<'a> {
+    /// Compiles `pattern`.
+    ///
+    /// # Errors
+    /// The same as for [`check`].
+    pub fn new(pattern: &'a [u8]) -> Result<Matcher<'a>, CollectionError> {
+        check(pattern)?;
+        let mut rest = pattern;
+        while rest.first().is_some_and(|byte| *byte != b'*') {
+            rest = skip_item(rest);
+        }
+        let (head, _) = pattern.split_at(pattern.len() - rest.len());
+        let entered_by = vec![States::default(); if rest.is_empty() { 0 } else { 256 }];
+        let mut matcher = Matcher { head, entered_by, looping: States::default(), item_count: 0 };
+        while let Some(&first) = rest.first() {
+            if first == b'*' {
+                insert(&mut matcher.looping, matcher.item_count);
+            } else {
+                matcher.item_count += 1;
+                for (byte, states) in (0..=u8::MAX).zip(&mut matcher.entered_by) {
+                    if match_item(rest, byte).is_some() {
+                        insert(states, matcher.item_count);
+                    }
+                }
+            }
+            rest = skip_item(rest);
+        }
+        Ok(matcher)
+    }
+
+    /// Whether all of `text` matches the pattern.
+    pub fn matches(&self, text: &[u8]) -> bool {
+        let (mut head, mut text) = (self.head, text.iter());
+        while !head.is_empty() {
+            let Some(rest) = text.next().and_then(|byte| match_item(head, *byte)) else { return false };
+            head = rest;
+        }
+        if self.entered_by.is_empty() {
+            return text.next().is_none();
+        }
+        let (mut active, ends_with_star) = (States::default(), contains(&self.looping, self.item_count));
+        insert(&mut active, 0);
+        for entered in text.filter_map(|byte| self.entered_by.get(usize::from(*byte))) {
+            if ends_with_star && contains(&active, self.item_count) {
+                break;
+            }
+            let mut carry = 0;
+            let words = active.iter_mut().zip(entered).zip(&self.looping).take(self.item_count / 64 + 1);
+            for ((word, entered), looping) in words {
+                (*word, carry) = ((*word << 1 | carry) & entered | *word & looping, *word >> 63);
+            }
+        }
+        contains(&active, self.item_count)
+    }
+}
+
+/// `pattern` without its first item or star.
+fn skip_item(pattern: &[u8]) -> &[u8] {
+    match pattern {
+        [] => pattern,
+        [b'[', b'^', rest @ ..] | [b'[', rest @ ..] => match_class(rest, 0).1,
+        [b'\\', _, rest @ ..] | [_, rest @ ..] => rest,
+    }
+}
+
 /// Whether `pattern` has no special characters, and so matches only itself.
 pub fn is_literal(pattern: &[u8]) -> bool {
     !pattern.iter().any(|byte| matches!(byte, b'*' | b'?' | b'[' | b'\\'))
@@ -86,17 +189,21 @@ fn match_item(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     match pattern {
         [] => None,
         [b'?', rest @ ..] => Some(rest),
-        [b'[', b'^', rest @ ..] => {
-            match_class(rest, byte).and_then(|(inside, rest)| (!inside).then_some(rest))
+        [b'[', b'^', class @ ..] => {
+            let (is_listed, rest) = match_class(class, byte);
+            (!is_listed).then_some(rest)
         }
-        [b'[', rest @ ..] => match_class(rest, byte).and_then(|(inside, rest)| inside.then_some(rest)),
+        [b'[', class @ ..] => {
+            let (is_listed, rest) = match_class(class, byte);
+            is_listed.then_some(rest)
+        }
         [b'\\', literal, rest @ ..] | [literal, rest @ ..] => (*literal == byte).then_some(rest),
     }
 }
 
 /// Matches `byte` against a class, such as `[a-z]`. `rest` is the pattern after the `[` or `[^` that opens
 /// the class. Returns whether the class lists `byte`, and the remainder of the pattern after the closing `]`.
-fn match_class(mut rest: &[u8], byte: u8) -> Option<(bool, &[u8])> {
+fn match_class(mut rest: &[u8], byte: u8) -> (bool, &[u8]) {
     let mut inside = false;
     loop {
         rest = match rest {
@@ -104,8 +211,8 @@ fn match_class(mut rest: &[u8], byte: u8) -> Option<(bool, &[u8])> {
                 inside |= *literal == byte;
                 after
             }
-            [b']', after @ ..] => return Some((inside, after)),
-            [] => return Some((inside, rest)),
+            [b']', after @ ..] => return (inside, after),
+            [] => return (inside, rest),
             [low, b'-', high, after @ ..] => {
                 inside |= (*low.min(high)..=*low.max(high)).contains(&byte);
                 after
@@ -122,7 +229,7 @@ fn match_class(mut rest: &[u8], byte: u8) -> Option<(bool, &[u8])> {
 mod tests {
     use proptest::prelude::*;
 
-    use super::{is_literal, matches};
+    use super::{Matcher, cost_per_byte, is_literal, matches};
 
     fn check(pattern: &str, matching: &[&str], non_matching: &[&str]) {
         for text in matching {
@@ -181,7 +288,37 @@ mod tests {
         }
     }
 
+    #[test]
+    fn only_the_bytes_after_the_first_star_have_a_cost_per_byte() {
+        assert_eq!(
+            ["news", "news.*", "*.news", "a*b*"].map(|pattern| cost_per_byte(pattern.as_bytes())),
+            [0, 0, 5, 2]
+        );
+    }
+
+    #[test]
+    fn a_compiled_pattern_may_have_the_maximum_length() {
+        let pattern = format!("{}*{}b", "p".repeat(1_000), "a".repeat(510));
+        let matcher = Matcher::new(pattern.as_bytes()).unwrap();
+        let text = |count| format!("{}{}b", "p".repeat(1_000), "a".repeat(count)).into_bytes();
+        assert_eq!([509, 510, 1 << 20].map(|count| matcher.matches(&text(count))), [false, true, true]);
+        assert!(Matcher::new(format!("{pattern}c").as_bytes()).is_err());
+    }
+
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(5_000))]
+
+        #[test]
+        fn a_compiled_pattern_matches_the_same_texts(
+            pattern in r"(\*|\*|a|b|\?|\[|\[\^|\]|-|\\){0,7}",
+            texts in prop::collection::vec(r"[ab]{0,5}|[ab*\]\\-]{0,5}", 20),
+        ) {
+            let matcher = Matcher::new(pattern.as_bytes()).unwrap();
+            for text in texts {
+                assert_eq!(matcher.matches(text.as_bytes()), matches(pattern.as_bytes(), text.as_bytes()), "{text}");
+            }
+        }
+
         #[test]
         fn wildcards_match_as_in_the_reference_matcher(pattern in "[ab*?]{0,8}", text in "[ab]{0,10}") {
             let expected = reference_matches(pattern.as_bytes(), text.as_bytes());

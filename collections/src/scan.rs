@@ -7,7 +7,8 @@
 use gyre_storage::{Element, ElementId, ElementKind};
 
 use crate::args::{integer, is};
-use crate::{CollectionError, CollectionReply, KeyWriteSet, SingleKeyCommand, glob, score};
+use crate::glob::Matcher;
+use crate::{CollectionError, CollectionReply, KeyWriteSet, SingleKeyCommand, score};
 
 pub(crate) const COMMANDS: &[SingleKeyCommand] = &[
     SingleKeyCommand { name: "hscan", run: hscan },
@@ -62,7 +63,7 @@ fn scan(
     let (mut examined, mut last_cursor) = (0, 0);
     while let Some(element) = elements.next_if(|next| examined < count || cursor_of(next) == last_cursor) {
         (examined, last_cursor) = (examined + 1, cursor_of(element));
-        if options.pattern.is_none_or(|pattern| glob::matches(pattern, element.name())) {
+        if options.pattern.as_ref().is_none_or(|pattern| pattern.matches(element.name())) {
             returned.push(CollectionReply::bytes(element.name()));
             returned.extend(value_of(element).map(CollectionReply::Bytes));
         }
@@ -79,7 +80,7 @@ fn cursor_of(element: &Element) -> u128 {
 }
 
 struct Options<'a> {
-    pattern: Option<&'a [u8]>,
+    pattern: Option<Matcher<'a>>,
     /// Number of elements to examine.
     count: usize,
 }
@@ -88,13 +89,10 @@ impl<'a> Options<'a> {
     const DEFAULT: Options<'static> = Options { pattern: None, count: 10 };
 
     fn parse(args: &[&'a [u8]]) -> Result<Options<'a>, CollectionError> {
-        let mut options = Options::DEFAULT;
+        let (mut options, mut pattern_text) = (Options::DEFAULT, None);
         for pair in args.chunks(2) {
             match pair {
-                [name, pattern] if is(name, "match") => {
-                    glob::check(pattern)?;
-                    options.pattern = Some(pattern);
-                }
+                [name, pattern] if is(name, "match") => pattern_text = Some(*pattern),
                 [name, count] if is(name, "count") => {
                     let count = usize::try_from(integer(count)?).ok().filter(|count| *count > 0);
                     options.count = count.ok_or(CollectionError::SYNTAX)?;
@@ -102,6 +100,7 @@ impl<'a> Options<'a> {
                 _ => return Err(CollectionError::SYNTAX),
             }
         }
+        options.pattern = pattern_text.map(Matcher::new).transpose()?;
         Ok(options)
     }
 }

@@ -26,7 +26,10 @@ fuzz_target!(|input: &[u8]| {
     let args = split_args(input);
     let cursor = parse_cursor(args[0]);
     if let Some(pattern) = parse_scan(args[1..].iter().copied()).ok().and_then(|options| options.pattern) {
-        black_box((glob::is_literal(pattern), glob::matches(pattern, input)));
+        black_box(glob::is_literal(pattern));
+        if let Ok(matcher) = glob::Matcher::new(pattern) {
+            assert_eq!(matcher.matches(input), glob::matches(pattern, input));
+        }
     }
     let (scan, key) = &KEYS[input.len() % KEYS.len()];
     if let Some(RmwReply::Replies(replies)) = key.clone().run(scan.as_bytes(), &args)

@@ -47,6 +47,9 @@ const DELIVERY_BYTES_PER_TICK: usize = 1 << 20;
 /// The estimated number of bytes for the framing and bookkeeping of a message. It is added to the message's
 /// length wherever the message's size is estimated.
 const MESSAGE_OVERHEAD_BYTES: usize = 256;
+/// A message whose [matching cost](gyre_cluster::pubsub::PubSubRouter::matching_cost) is higher is published by
+/// a task, so that other clients are served between the messages of a pipeline.
+const INLINE_MATCHING_COST_MAX: usize = 1 << 16;
 /// The interval at which a waiting publisher checks the queues again.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -206,7 +209,8 @@ pub fn publish_now(
         return None;
     }
     let channels = shared.channels.lock();
-    if !channels.replicas(channel).contains(&tick.node.id) {
+    let is_slow = channels.matching_cost(kind, channel) > INLINE_MATCHING_COST_MAX;
+    if is_slow || !channels.replicas(channel).contains(&tick.node.id) {
         return None;
     }
     let Recipients { clients, nodes, local } = channels.recipients(kind, channel);

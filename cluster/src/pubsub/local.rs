@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gyre_collections::glob;
 
-use super::{ByKind, ChannelName, SubscriberGroup, SubscriptionKind, SubscriptionLimitError};
+use super::{ByKind, ChannelName, SubscriberGroup, SubscriptionKind, SubscriptionLimitError, uses_patterns};
 use crate::tracking::ClientId;
 
 /// Limit on the estimated memory use of all subscriptions of a node, in bytes.
@@ -20,6 +20,8 @@ pub(super) struct LocalSubscriptions {
     names: BTreeMap<ClientId, ByKind<BTreeSet<ChannelName>>>,
     /// The estimated memory use of all subscriptions.
     bytes: usize,
+    /// The sum of [`glob::cost_per_byte`] over the distinct patterns.
+    pub(super) pattern_cost: usize,
 }
 
 impl LocalSubscriptions {
@@ -39,6 +41,9 @@ impl LocalSubscriptions {
             return Err(SubscriptionLimitError);
         }
         self.bytes = bytes;
+        if kind == SubscriptionKind::Pattern && !by_name.contains_key(name) {
+            self.pattern_cost += glob::cost_per_byte(name);
+        }
         let name: ChannelName =
             by_name.get_key_value(name).map_or_else(|| name.into(), |(name, _)| ChannelName::clone(name));
         by_name.entry(ChannelName::clone(&name)).or_default().insert(subscriber);
@@ -55,6 +60,9 @@ impl LocalSubscriptions {
         }
         if subscribers.is_empty() {
             by_name.remove(name);
+            if kind == SubscriptionKind::Pattern {
+                self.pattern_cost -= glob::cost_per_byte(name);
+            }
         }
         if let Some(names) = self.names.get_mut(&subscriber) {
             names.get_mut(kind).remove(name);
@@ -71,9 +79,11 @@ impl LocalSubscriptions {
     }
 
     /// The channels or patterns of `kind` that have subscribers and whose names match the glob `pattern`.
+    /// A pattern that fails [`glob::check`] matches nothing.
     pub(super) fn names(&self, kind: SubscriptionKind, pattern: &[u8]) -> Vec<ChannelName> {
+        let Ok(matcher) = glob::Matcher::new(pattern) else { return Vec::new() };
         let names = self.subscribers_by_name.get(kind).keys();
-        names.filter(|name| glob::matches(pattern, name)).cloned().collect()
+        names.filter(|name| matcher.matches(name)).cloned().collect()
     }
 
     /// The number of distinct channels, patterns and shard channels that have subscribers.
@@ -97,7 +107,8 @@ impl LocalSubscriptions {
         };
         let by_name =
             self.subscribers_by_name.get(kind).get(channel).map(|subscribers| group(None, subscribers));
-        let patterns = self.subscribers_by_name.patterns.iter().filter(|_| kind == SubscriptionKind::Channel);
+        let uses_patterns = uses_patterns(kind, channel, self.pattern_cost);
+        let patterns = self.subscribers_by_name.patterns.iter().take_while(|_| uses_patterns);
         let matching = patterns.filter(|(pattern, _)| glob::matches(pattern, channel));
         by_name
             .into_iter()

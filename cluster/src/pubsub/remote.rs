@@ -9,7 +9,7 @@ use std::ops::Bound::{Included, Unbounded};
 
 use gyre_collections::glob;
 
-use super::{ChannelName, PubSubMessage, Recipients, RoutingView, SubscriptionKind, Topic};
+use super::{ChannelName, PubSubMessage, Recipients, RoutingView, SubscriptionKind, Topic, uses_patterns};
 use crate::coordinator::LinkId;
 use crate::node::NodeId;
 
@@ -25,6 +25,8 @@ pub(super) struct RemoteSubscriptions {
     /// The nodes that have not completed a resync for the current ring, and so may have subscribers that this
     /// node does not know of.
     unsynced: Vec<NodeId>,
+    /// The sum of [`glob::cost_per_byte`] over the distinct patterns.
+    pub(super) pattern_cost: usize,
 }
 
 /// The announcements received over one link.
@@ -43,10 +45,11 @@ impl RemoteSubscriptions {
             PubSubMessage::SubscriberDelta { topic, delta } => {
                 let announcements = self.announcements(source, from);
                 announcements.topics.insert(topic.clone());
+                self.pattern_cost += self.cost_if_unknown(topic);
                 let count = self.counts.entry((topic.clone(), source)).or_default();
                 *count = count.saturating_add(i64::from(*delta));
                 if *count == 0 {
-                    self.counts.remove(&(topic.clone(), source));
+                    self.remove_count(topic, source);
                     self.announcements(source, from).topics.remove(topic);
                 }
             }
@@ -66,7 +69,22 @@ impl RemoteSubscriptions {
         let topics =
             self.sources.remove(&source).map(|announcements| announcements.topics).unwrap_or_default();
         for topic in topics {
-            self.counts.remove(&(topic, source));
+            self.remove_count(&topic, source);
+        }
+    }
+
+    fn remove_count(&mut self, topic: &Topic, source: AnnouncementSource) {
+        self.counts.remove(&(topic.clone(), source));
+        self.pattern_cost -= self.cost_if_unknown(topic);
+    }
+
+    /// The [`glob::cost_per_byte`] of `topic` if it is a pattern that no source has announced, and otherwise 0.
+    fn cost_if_unknown(&self, topic: &Topic) -> usize {
+        match topic {
+            Topic::Pattern(pattern) if self.subscribers_of(topic).next().is_none() => {
+                glob::cost_per_byte(pattern)
+            }
+            _ => 0,
         }
     }
 
@@ -142,7 +160,8 @@ impl RemoteSubscriptions {
         // The same pattern is often announced by many nodes. Equal patterns are adjacent in `counts`, so
         // remembering the last result is enough to match each pattern against the channel only once.
         let mut last: Option<(&ChannelName, bool)> = None;
-        for (pattern, source, count) in self.all_patterns().filter(|_| kind == SubscriptionKind::Channel) {
+        let uses_patterns = uses_patterns(kind, channel, self.pattern_cost);
+        for (pattern, source, count) in self.all_patterns().take_while(|_| uses_patterns) {
             let cached = last.filter(|(cached, _)| *cached == pattern);
             let (_, is_match) =
                 *last.insert(cached.unwrap_or_else(|| (pattern, glob::matches(pattern, channel))));

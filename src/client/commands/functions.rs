@@ -106,10 +106,10 @@ pub async fn list(cx: &CommandContext, args: &Arguments) -> CommandResult {
             return Err(text_error(format!("ERR Unknown argument {}", printable(option))));
         }
     }
-    pattern.map_or(Ok(()), glob::check)?;
+    let matcher = pattern.map(glob::Matcher::new).transpose()?;
     let libraries = scripts::libraries(cx).await?;
     let is_listed = |library: &&LoadedLibrary| {
-        pattern.is_none_or(|pattern| glob::matches(pattern, library.name.as_bytes()))
+        matcher.as_ref().is_none_or(|matcher| matcher.matches(library.name.as_bytes()))
     };
     let listed = libraries.all.iter().filter(is_listed).map(|library| library_reply(library, with_code));
     Ok(Reply::Array(listed.collect()))

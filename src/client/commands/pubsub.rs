@@ -3,20 +3,23 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use gyre_cluster::pubsub::{ByKind, SubscriptionKind, SubscriptionLimitError};
+use gyre_cluster::pubsub::{ByKind, MATCHING_COST_MAX, SubscriptionKind, SubscriptionLimitError};
 use gyre_collections::glob;
 use gyre_protocol::Reply;
 
 use crate::client::channels::{self, subscription_reply};
 use crate::client::commands::args::{number, too_many_options};
 use crate::client::commands::gather::gather;
-use crate::client::commands::{Arguments, CommandContext, CommandResult, ImmediateContext};
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult, ImmediateContext};
 use crate::client::fast_path::FastPathRequest;
 use crate::client::pipeline::Access;
 use crate::client::session::Dispatch;
 use crate::client::settings::SessionSettings;
 
 const TOO_MANY_SUBSCRIPTIONS: &str = "ERR the clients of this node have too many subscriptions";
+const CHANNEL_TOO_LONG: CommandError = CommandError::text(
+    "ERR channel name is too long to be matched against all subscribed patterns: shorten it, or use SPUBLISH",
+);
 
 /// `SUBSCRIBE`, `PSUBSCRIBE`, `SSUBSCRIBE`.
 pub async fn subscribe(cx: &CommandContext, args: &Arguments, kind: SubscriptionKind) -> CommandResult {
@@ -96,6 +99,9 @@ fn count(settings: &SessionSettings, kind: SubscriptionKind) -> usize {
 
 /// `PUBLISH channel message`, `SPUBLISH shardchannel message`: returns the number of subscribers.
 pub async fn publish(cx: &CommandContext, args: &Arguments, kind: SubscriptionKind) -> CommandResult {
+    if cx.shared().channels.lock().matching_cost(kind, args.get(1)) > MATCHING_COST_MAX {
+        return Err(CHANNEL_TOO_LONG);
+    }
     if let Some(transaction) = cx.transaction() {
         transaction.queue_message(cx, kind, args.get(1), args.get(2));
         return Ok(number(channels::receiver_count(cx.worker(), cx.shared(), kind, args.get(1)).await));
@@ -105,9 +111,9 @@ pub async fn publish(cx: &CommandContext, args: &Arguments, kind: SubscriptionKi
 }
 
 /// The fast path of `PUBLISH`, which publishes the message at once instead of spawning a task. Returns `None`
-/// if that is impossible, which happens in three cases: this node is not one of the channel's replicas (the
-/// nodes that track its subscribers), the message is so long that it must be sent in chunks, or the queues to
-/// subscribers or peers are full.
+/// if that is impossible, which happens in four cases: this node is not one of the channel's replicas (the
+/// nodes that track its subscribers), the message is so long that it must be sent in chunks, the queues to
+/// subscribers or peers are full, or matching the channel against the patterns may take long.
 pub fn publish_now(
     FastPathRequest { session, command, args, tick }: FastPathRequest<'_, '_>,
     kind: SubscriptionKind,

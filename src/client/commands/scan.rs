@@ -33,7 +33,7 @@ const RANDOMKEY_PAGE_SIZE: usize = 32;
 pub async fn scan(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let cursor = options::parse_cursor(args.get(1))?;
     let options = options::parse_scan(args.from(2))?;
-    options.pattern.map_or(Ok(()), glob::check)?;
+    let matcher = options.pattern.map(glob::Matcher::new).transpose()?;
     let (start, end) = options.pattern.map_or((0, RING_END), range_of_pattern);
     let from = read_ahead::position_of(cursor).max(start);
     if from >= end {
@@ -52,9 +52,8 @@ pub async fn scan(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let (now, type_name) = (cx.now(), options.type_name);
     keys.retain(|key| key.expiry.is_none_or(|at| at > now));
     keys.retain(|key| type_name.is_none_or(|name| is(name, value::type_name(key.kind))));
-    let matching = keys
-        .into_iter()
-        .filter(|key| options.pattern.is_none_or(|pattern| glob::matches(pattern, &key.name)));
+    let matching =
+        keys.into_iter().filter(|key| matcher.as_ref().is_none_or(|matcher| matcher.matches(&key.name)));
     Ok(page_reply(next, matching.map(|key| Reply::Bulk(key.name)).collect()))
 }
 
@@ -65,7 +64,7 @@ pub async fn keys(cx: &CommandContext, args: &Arguments) -> CommandResult {
         let found = exists(cx, pattern).await?.then(|| Reply::bulk(pattern));
         return Ok(Reply::Array(found.into_iter().collect()));
     }
-    glob::check(pattern)?;
+    let matcher = glob::Matcher::new(pattern)?;
     let (start, end) = range_of_pattern(pattern);
     let (mut found, footprint) = (Vec::new(), Footprint::default());
     let mut from = Some(start);
@@ -73,8 +72,7 @@ pub async fn keys(cx: &CommandContext, args: &Arguments) -> CommandResult {
         let page = cx.scan(cx.db(), start, end, KEYS_COMMAND_PAGE_SIZE).await?;
         from = next_position(&page, start, end);
         let names = page.keys.into_iter().map(|key| key.name);
-        let matching: Vec<Reply> =
-            names.filter(|name| glob::matches(pattern, name)).map(Reply::Bulk).collect();
+        let matching: Vec<Reply> = names.filter(|name| matcher.matches(name)).map(Reply::Bulk).collect();
         footprint.add_values(cx, matching.iter().map(Reply::memory_bytes).sum())?;
         found.extend(matching);
     }
