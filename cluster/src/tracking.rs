@@ -39,6 +39,8 @@ const UNCOUNTED_NAME_BYTES_MAX: usize = 128;
 /// Limit on the total size of the tracked key names that are longer than [`UNCOUNTED_NAME_BYTES_MAX`]. Once
 /// the limit is reached, clients may not cache any further keys with such long names.
 const LONG_NAMES_BYTES_MAX: usize = 64 << 20;
+/// Limit on the estimated memory use of the `BCAST` prefixes of all clients.
+const PREFIXES_BYTES_MAX: usize = 128 << 20;
 /// Stands in for the version of a write whose real version is not known. It is newer than any real version,
 /// so such a write invalidates every cached value of its key.
 pub const UNKNOWN_VERSION: Version = Version { hlc: Hlc(u64::MAX), node: u64::MAX };
@@ -94,6 +96,8 @@ pub struct TrackingTable {
     prefixes: BTreeMap<ClientId, Vec<Vec<u8>>>,
     /// The inverse of `prefixes`, so that a write need not be compared with every prefix.
     clients_by_prefix: BTreeMap<Vec<u8>, BTreeSet<ClientId>>,
+    /// The [estimated memory use](prefixes_bytes) of all prefixes.
+    prefixes_bytes: usize,
     /// Whether writes are being reported within the staleness bound. While they are not, clients must not
     /// cache anything.
     is_up_to_date: bool,
@@ -127,6 +131,12 @@ fn long_name_bytes(name: &[u8]) -> usize {
     if name.len() > UNCOUNTED_NAME_BYTES_MAX { name.len() } else { 0 }
 }
 
+/// The estimated memory use of `prefixes`. Each is stored three times (twice in the table and once in the
+/// client's settings), and has a set of clients in the index.
+fn prefixes_bytes(prefixes: &[Vec<u8>]) -> usize {
+    prefixes.iter().map(|prefix| 512 + 3 * prefix.len()).sum()
+}
+
 impl TrackingTable {
     /// The number of distinct tracked keys, and the number of entries. Scans the whole table.
     pub fn count(&self) -> (usize, usize) {
@@ -140,8 +150,15 @@ impl TrackingTable {
         self.clients_by_prefix.len()
     }
 
-    /// Replaces the `BCAST` prefixes of `client` with `prefixes`.
-    pub fn set_prefixes(&mut self, client: ClientId, prefixes: Vec<Vec<u8>>) {
+    /// Replaces the `BCAST` prefixes of `client` with `prefixes`. Returns `false` and changes nothing if the
+    /// prefixes of all clients would then use too much memory.
+    pub fn set_prefixes(&mut self, client: ClientId, prefixes: Vec<Vec<u8>>) -> bool {
+        let previous_bytes = self.prefixes.get(&client).map_or(0, |previous| prefixes_bytes(previous));
+        let total_bytes = self.prefixes_bytes - previous_bytes + prefixes_bytes(&prefixes);
+        if total_bytes > PREFIXES_BYTES_MAX {
+            return false;
+        }
+        self.prefixes_bytes = total_bytes;
         for previous in self.prefixes.remove(&client).unwrap_or_default() {
             if let Some(clients) = self.clients_by_prefix.get_mut(&previous)
                 && clients.remove(&client)
@@ -156,6 +173,7 @@ impl TrackingTable {
         if !prefixes.is_empty() {
             self.prefixes.insert(client, prefixes);
         }
+        true
     }
 
     /// The clients that track a prefix of `key`.
@@ -477,7 +495,7 @@ mod tests {
     #[test]
     fn invalidations_of_long_key_names_collapse_into_one_per_client_if_they_are_too_large() {
         let (table, name) = (&mut up_to_date_table(), vec![b'k'; 60_000]);
-        (0..400).for_each(|client| table.set_prefixes(ClientId(client), vec![Vec::new()]));
+        (0..400).for_each(|client| assert!(table.set_prefixes(ClientId(client), vec![Vec::new()])));
         let invalidations = table.on_writes(std::iter::repeat_n((KeyRef::new(0, &name), version(5)), 2));
         assert_eq!(invalidations, Vec::from_iter((0..400).map(ClientId).map(Invalidation::all)));
     }
@@ -486,8 +504,8 @@ mod tests {
     fn the_prefix_index_finds_the_same_clients_as_a_comparison_with_every_prefix() {
         let word = |number: u128| format!("{number:b}").into_bytes().split_off(1);
         let (mut table, numbers) = (TrackingTable::default(), || (1..32).filter(|number| number % 3 != 0));
-        (1..32).for_each(|number| table.set_prefixes(ClientId(number), vec![word(number)]));
-        (1..11).for_each(|third| table.set_prefixes(ClientId(3 * third), Vec::new()));
+        (1..32).for_each(|number| assert!(table.set_prefixes(ClientId(number), vec![word(number)])));
+        (1..11).for_each(|third| assert!(table.set_prefixes(ClientId(3 * third), Vec::new())));
         assert_eq!(table.count_prefixes(), numbers().count());
         for key in (1..128).map(word) {
             let expected = numbers().filter(|&number| key.starts_with(&word(number))).map(ClientId);
@@ -515,7 +533,7 @@ mod tests {
     #[test]
     fn too_many_invalidations_collapse_into_one_per_client() {
         let table = &mut up_to_date_table();
-        (0..1_024).for_each(|client| table.set_prefixes(ClientId(client), vec![Vec::new()]));
+        (0..1_024).for_each(|client| assert!(table.set_prefixes(ClientId(client), vec![Vec::new()])));
         let invalidations = table.on_writes(std::iter::repeat_n((KEY, version(5)), 2_000));
         assert_eq!(invalidations, Vec::from_iter((0..1_024).map(ClientId).map(Invalidation::all)));
     }

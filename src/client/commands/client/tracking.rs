@@ -28,6 +28,8 @@ const TOO_MANY_PREFIXES: CommandError = CommandError::text("ERR A client can tra
 const PREFIX_BYTES_MAX: usize = 64 << 10;
 const PREFIXES_TOO_LONG: CommandError =
     CommandError::text("ERR The prefixes of a client can be at most 64 KiB long in total");
+const TOO_MANY_PREFIXES_ON_NODE: CommandError =
+    CommandError::text("ERR The clients of this node track too many prefixes");
 /// The text is copied from Redis, including the missing "to".
 const NO_SUCH_REDIRECT_TARGET: CommandError =
     CommandError::text("ERR The client ID you want redirect to does not exist");
@@ -57,6 +59,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 pub async fn tracking(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let options = TrackingOptions::parse(args.from(2))?;
     let is_on = options.is_on;
+    let previous = cx.with_immediate_context(|cx| cx.settings.tracking.clone()).flatten();
     let result = cx.with_immediate_context(|cx| {
         let result = options.apply(cx.settings, &cx.node.trackers, &cx.shared.clients);
         cx.client.publish_settings(cx.settings);
@@ -71,8 +74,12 @@ pub async fn tracking(cx: &CommandContext, args: &Arguments) -> CommandResult {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     if let Some(connection) = cx.connection() {
-        cx.shared().tracking_table.lock().set_prefixes(cx.handle(), prefixes);
         let session = &mut *connection.session.borrow_mut();
+        if !cx.shared().tracking_table.lock().set_prefixes(cx.handle(), prefixes) {
+            session.settings.tracking = previous;
+            session.entry.publish_settings(&session.settings);
+            return Err(TOO_MANY_PREFIXES_ON_NODE);
+        }
         if let Some(tracking) = session.settings.tracking.as_mut().filter(|_| cx.transaction().is_some()) {
             // Tracking was enabled within an `EXEC`, so the reply of that `EXEC` is the first reply that the
             // client may cache. No other command of a connection starts while an `EXEC` runs, so the `EXEC`
