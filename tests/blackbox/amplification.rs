@@ -215,6 +215,10 @@ fn sparse_strings_are_not_expanded_without_bound() {
     for line in ["DUMP 0".into(), "COPY 0 d".into(), format!("BITOP OR d{keys}"), format!("MGET{keys}")] {
         assert_fails(&client.run(&line), "OOM");
     }
+    for line in ["VC.GET 0", "PFCOUNT 0 1", "LCS 0 1"] {
+        assert_fails(&client.run(line), "OOM");
+    }
+    assert_eq!(client.run("OBJECT ENCODING 0").text(), "raw");
     assert_eq!(client.run("DBSIZE"), integer_reply(20));
     assert_memory_bounded(&cluster.nodes[0]);
 }
@@ -467,4 +471,42 @@ fn watched_keys_count_against_the_budget_until_they_are_unwatched() {
     assert_fails(&error.unwrap(), "OOM");
     assert_eq!(client.run("UNWATCH"), Reply::ok());
     assert_eq!(watch(&mut client, 0), Reply::ok());
+}
+
+#[test]
+fn a_channel_name_that_is_too_costly_to_match_against_the_patterns_is_rejected_on_every_node() {
+    let cluster = Cluster::start(2);
+    let mut subscriber = cluster.client(0);
+    for number in 0..200 {
+        subscriber.run(&format!("PSUBSCRIBE *{}b{number}", "a".repeat(500)));
+    }
+    let (long, matching) = ("a".repeat(MIB), format!("{}b7", "a".repeat(500)));
+    for mut publisher in [cluster.client(0), cluster.client(1)] {
+        assert_fails(&publisher.run(&format!("PUBLISH {long} m")), "ERR channel name is too long");
+        assert_eq!(publisher.run(&format!("SPUBLISH {long} m")), integer_reply(0));
+        assert_eq!(publisher.run(&format!("PUBLISH {matching} m")), integer_reply(1));
+    }
+    drop(subscriber);
+    for mut publisher in [cluster.client(0), cluster.client(1)] {
+        eventually("the patterns no longer count", || match publisher.run(&format!("PUBLISH {long} m")) {
+            reply if reply == integer_reply(0) => Ok(()),
+            reply => Err(format!("{reply:?}")),
+        });
+    }
+}
+
+#[test]
+fn the_prefixes_that_all_clients_of_a_node_track_are_limited() {
+    let cluster = Cluster::start(1);
+    let prefixes: String = (0..1_024).map(|number| format!(" PREFIX {number:04}")).collect();
+    let request = format!("CLIENT TRACKING ON BCAST{prefixes}");
+    let mut clients: Vec<Client> = (0..251).map(|_| cluster.client(0)).collect();
+    let [first, others @ .., last] = &mut clients[..] else { unreachable!() };
+    for client in others.iter_mut().chain([&mut *first]) {
+        assert_eq!(client.run(&request), Reply::ok());
+    }
+    assert_fails(&last.run(&request), "ERR The clients of this node track too many prefixes");
+    assert_eq!(last.run("CLIENT GETREDIR"), Reply::Integer(-1), "tracking is still off");
+    assert_eq!(first.run("CLIENT TRACKING OFF"), Reply::ok());
+    assert_eq!(last.run(&request), Reply::ok());
 }

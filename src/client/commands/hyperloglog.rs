@@ -26,6 +26,7 @@ pub async fn pfmerge(cx: &CommandContext, args: &Arguments) -> CommandResult {
 async fn union(cx: &CommandContext, keys: ArgsIter<'_>) -> Result<Vec<u8>, CommandError> {
     let (footprint, mut union) = (Footprint::default(), None::<HyperLogLog>);
     for (record, _) in Records::read(cx, keys, &footprint).await?.into_counted() {
+        let _expansion = Footprint::of_expansion(cx, record.assembled_bytes(), record.bytes())?;
         let Some(string) = string_of(&record, cx.now())? else { continue };
         let sketch = HyperLogLog::read(&string).map_err(CollectionError::from)?;
         match &mut union {

@@ -1,6 +1,7 @@
 //! The `LCS` command, which finds the longest common subsequence of two strings.
 
 use gyre_protocol::Reply;
+use gyre_storage::Record;
 
 use crate::client::commands::args::is;
 use crate::client::commands::options::integer;
@@ -38,6 +39,9 @@ pub async fn lcs(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let lcs_options = parse(args)?;
     let footprint = Footprint::default();
     let records = Records::read(cx, args.from(1).take(2), &footprint).await?;
+    let (assembled_bytes, stored_bytes) =
+        (records.iter().map(Record::assembled_bytes).sum(), records.iter().map(Record::bytes).sum());
+    let _expansion = Footprint::of_expansion(cx, assembled_bytes, stored_bytes)?;
     let strings = records.iter().map(|record| string_of(record, cx.now())).collect::<Result<Vec<_>, _>>()?;
     let string = |index: usize| strings.get(index).and_then(Option::as_deref).unwrap_or_default();
     let (first, second) = (string(0), string(1));

@@ -2,7 +2,8 @@
 
 use gyre_protocol::Reply;
 use gyre_storage::{
-    EMBSTR_BYTES_MAX, Element, ElementKind, Elements, Record, StringEncoding, UnixMillis, parse_integer,
+    EMBSTR_BYTES_MAX, Element, ElementKind, Elements, Record, StringEncoding, UnixMillis, ValueView,
+    parse_integer,
 };
 
 use crate::client::commands::args::is;
@@ -38,9 +39,15 @@ pub enum ObjectSubcommand {
 pub async fn object(cx: &CommandContext, args: &Arguments, subcommand: ObjectSubcommand) -> CommandResult {
     let record = cx.read(cx.db(), args.get(2)).await?;
     let now = cx.now();
-    let Some(view) = record.view(now) else { return Ok(Reply::Null) };
+    if !record.is_live(now) {
+        return Ok(Reply::Null);
+    }
     Ok(match subcommand {
-        ObjectSubcommand::Encoding => Reply::text(match view.text() {
+        // Avoid assembling a long string from its chunks.
+        ObjectSubcommand::Encoding if record.text(now).is_some_and(|text| text.len() > EMBSTR_BYTES_MAX) => {
+            Reply::text("raw")
+        }
+        ObjectSubcommand::Encoding => Reply::text(match record.view(now).and_then(ValueView::text) {
             Some(value) => encoding(&value, record.encoding(now)),
             None => record.elements().map_or("", collection_encoding),
         }),

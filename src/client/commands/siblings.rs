@@ -12,6 +12,7 @@ use gyre_storage::{KeyRef, Record, UnixMillis};
 use crate::client::commands::options;
 use crate::client::commands::value::rmw;
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
+use crate::client::footprint::Footprint;
 
 /// `VC.GET key`: replies with the context, followed by an array of the values, newest first. The reply has
 /// the same form in RESP2 and RESP3.
@@ -21,6 +22,7 @@ pub async fn get(cx: &CommandContext, args: &Arguments) -> CommandResult {
     if record.kind(cx.now()).is_some() {
         return Err(CommandError::WRONG_TYPE);
     }
+    let _expansion = Footprint::of_expansion(cx, record.assembled_bytes(), record.bytes())?;
     let token = CausalContext::of(&record).token(cluster_id(cx), KeyRef::new(cx.db(), key));
     Ok(Reply::Array(vec![Reply::text(token), Reply::Array(values(&record, cx.now()))]))
 }
