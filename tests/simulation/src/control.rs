@@ -51,6 +51,8 @@ pub(crate) struct SimControlPlane {
     replays: BTreeMap<u64, (NodeId, Hint)>,
     /// The sequence number in the tag of the last operation that the control plane started.
     last_tag: u64,
+    /// When the control plane last started an operation.
+    pub(crate) last_operation_at: Micros,
     /// The health of the store, as it was last reported to the workers.
     reported_store_state: StoreHealth,
 }
@@ -88,6 +90,7 @@ impl SimControlPlane {
             core,
             wakeup_at: None,
             replays: BTreeMap::new(),
+            last_operation_at: 0,
             last_tag: 0,
             reported_store_state: StoreHealth::Healthy,
         }
@@ -160,6 +163,7 @@ impl Node {
             ControlEffect::DeleteExpired { db, key } => {
                 let Some(Process { control, .. }) = &mut self.process else { return };
                 control.last_tag += 1;
+                control.last_operation_at = env.queue.now();
                 let tag = Tag(REPLAY_TAG_BIT | (self.index as u64) << NODE_SHIFT | control.last_tag);
                 self.step(env, CONTROL_WORKER, |core, shell, now| {
                     core.delete_if_expired(shell, now, tag, KeyRef::new(db, &key));
@@ -265,6 +269,7 @@ impl Node {
             let _ = store.drop_hints(target.0, std::slice::from_ref(hint));
         }
         control.last_tag += 1;
+        control.last_operation_at = env.queue.now();
         let number = control.last_tag;
         control.replays.insert(number, (target, hint.clone()));
         let tag = Tag(REPLAY_TAG_BIT | (self.index as u64) << NODE_SHIFT | number);

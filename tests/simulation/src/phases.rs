@@ -17,8 +17,9 @@ use crate::environment::slots_of;
 use crate::event::Event;
 use crate::history::{Action, Key};
 use crate::network::WORKERS;
-use crate::node::{Node, node_id};
-use crate::queue::{HOUR, Micros, SECOND};
+use crate::node::{Node, Process, node_id};
+use crate::operations::OPERATION_TIME_MAX;
+use crate::queue::{HOUR, MS, Micros, SECOND};
 use crate::report::SimulationReport;
 use crate::workload::PlannedOperation;
 use crate::world::World;
@@ -87,6 +88,24 @@ impl World {
         }
     }
 
+    /// Waits until no node is still running an operation that its control plane has recently started, such as
+    /// a hint replay. The control plane starts such operations even after the clients have stopped.
+    fn wait_for_background_operations(&mut self) -> Result<(), String> {
+        let end = self.env.queue.now() + HINT_REPLAY_TIME_MAX;
+        let is_busy = |process: &Process, now: Micros| {
+            now < process.control.last_operation_at + OPERATION_TIME_MAX
+                && process.workers.iter().any(|worker| worker.core.in_flight() > 0)
+        };
+        loop {
+            let now = self.env.queue.now();
+            let mut processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
+            if now > end || !processes.any(|process| is_busy(process, now)) {
+                return Ok(());
+            }
+            self.run_until(now + 10 * MS)?;
+        }
+    }
+
     fn run_phases(&mut self) -> Result<(), String> {
         self.run_until(self.plan.duration)?;
         self.are_clients_stopped = true;
@@ -100,6 +119,7 @@ impl World {
         self.run_until(self.env.queue.now() + RUN_TIME_AFTER_RECOVERY + self.plan.think_time)?;
         self.are_clients_stopped = true;
         self.run_until(self.env.queue.now() + DRAIN_TIME)?;
+        self.wait_for_background_operations()?;
         self.check_idle()?;
         self.check_linearizability()?;
         self.drain_hints()?;
