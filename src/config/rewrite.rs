@@ -56,7 +56,7 @@ impl Config {
     fn is_default(&self, setting: &Setting) -> bool {
         let is_same_as = |other: &Config| (setting.read)(self) == (setting.read)(other);
         match setting.name {
-            "peer-port" => Some(self.peer_port) == self.port.checked_add(super::PEER_PORT_OFFSET),
+            "peer-port" => Some(self.peer_port) == self.client_port().checked_add(super::PEER_PORT_OFFSET),
             "http-port" => self.http_port.is_none(),
             "memory" => self.memory == memory::default_per_node(1),
             "memtable-size" | "block-cache-size" | "row-cache-size" => {
@@ -140,6 +140,12 @@ mod tests {
             Config::load([("config".to_string(), path.to_str().unwrap().to_string())], []).unwrap();
         assert_eq!((reloaded.maxclients, reloaded.databases, reloaded.memtable_size), (20, 4, 32 << 20));
         assert_eq!(reloaded.requirepass.expose(), "12345");
+    }
+
+    #[test]
+    fn a_peer_port_that_is_derived_from_the_tls_port_is_not_written() {
+        let config = Config { port: 0, tls_port: 7000, peer_port: 17_000, ..Config::default() };
+        assert!(config.is_default(crate::config::table::find("peer-port").unwrap()));
     }
 
     #[test]

@@ -58,7 +58,7 @@ pub(super) enum ConnectError {
     #[error(transparent)]
     Connection(#[from] io::Error),
     /// The other side did not accept the connection or finish the handshake in time.
-    #[error("the peer did not finish the handshake in {} s", HANDSHAKE_TIMEOUT.as_secs())]
+    #[error("the peer did not accept the connection or finish the handshake in time")]
     TimedOut,
 }
 
