@@ -1,13 +1,14 @@
 #!/usr/bin/env python3
 """Measures the cost of a request on clusters of 1, 3, 6 and 12 local nodes, and compares it with the model in docs/capacity.md.
 
-Clients send requests to all nodes at fixed rates, without routing by key. The output columns "segments" (TCP
-segments) and "bytes" are averages per request. They count all traffic on the loopback interface, including
-the clients' traffic, so the machine must be otherwise idle.
+Clients send requests to all nodes at fixed rates, regardless of which nodes store a request's key. The output
+columns "segments" (TCP segments) and "bytes" are averages per request. They count all traffic on the loopback
+interface, including the clients' traffic, so the machine must be otherwise idle.
 
 The model predicts the CPU time of a request from two parameters: a fixed cost on the coordinator, and a cost
-for each request to a peer. docs/capacity.md calls them `own` and `each`. The parameters are fitted to the
-measurements on 1 and 3 nodes, so the measurements on 6 and 12 nodes test the prediction.
+for each request to a peer. The formula in docs/capacity.md calls them `fixed_cost` and `peer_cost`.
+The parameters are fitted to the measurements on 1 and 3 nodes, so the measurements on 6 and 12 nodes test the
+prediction.
 """
 
 import argparse
@@ -19,35 +20,36 @@ sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 
 from side import measure, paced, report  # noqa: E402
-from side.options import positive, program  # noqa: E402
-from side.systems import BINARY, Three, load  # noqa: E402
+from side.options import positive_int, executable  # noqa: E402
+from side.systems import DEFAULT_BINARY, ThreeNodes, load_keys  # noqa: E402
 
-KEYS = 100_000
-NODES = (1, 3, 6, 12)
+KEY_COUNT = 100_000
+CLUSTER_SIZES = (1, 3, 6, 12)
 TESTS = ("set", "get", "incr")
+# Request rates, in requests per second.
 RATES = (4_000, 12_000)
 
 
 def main():
     """Runs the benchmark and prints a Markdown table."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
-    parser.add_argument("--binary", type=program, default=BINARY, help="gyre binary")
-    parser.add_argument("--rounds", type=positive, default=3, help="number of one-second runs per measurement")
+    parser.add_argument("--binary", type=executable, default=DEFAULT_BINARY, help="gyre binary")
+    parser.add_argument("--rounds", type=positive_int, default=3, help="number of one-second runs per measurement")
     options = parser.parse_args()
-    results = {(*case, nodes): stats for nodes in NODES for case, stats in measure_cluster(nodes, options)}
+    results = {(*case, nodes): stats for nodes in CLUSTER_SIZES for case, stats in measure_cluster(nodes, options)}
     rows = []
     for (test, rate, nodes), stats in sorted(results.items()):
         # Fit the model's two parameters to the two smallest clusters.
-        points = ((peer_requests(test, n), results[test, rate, n]["CPU µs"]) for n in NODES[:2])
+        points = ((mean_peer_requests(test, n), results[test, rate, n]["CPU µs"]) for n in CLUSTER_SIZES[:2])
         peer_request_us, fixed_us = statistics.linear_regression(*zip(*points))
-        row = {"test": test.upper(), "requests/s": rate, "nodes": nodes, "peer requests": peer_requests(test, nodes)}
-        predicted_us = fixed_us + peer_request_us * peer_requests(test, nodes)
-        parameters = {"fixed µs (`own`)": fixed_us, "µs per peer request (`each`)": peer_request_us}
+        row = {"test": test.upper(), "requests/s": rate, "nodes": nodes, "peer requests": mean_peer_requests(test, nodes)}
+        predicted_us = fixed_us + peer_request_us * mean_peer_requests(test, nodes)
+        parameters = {"fixed µs (`fixed_cost`)": fixed_us, "µs per peer request (`peer_cost`)": peer_request_us}
         rows.append(row | stats | parameters | {"predicted CPU µs": predicted_us})
-    print(report.markdown(rows))
+    print(report.markdown_table(rows))
 
 
-def peer_requests(test, nodes):
+def mean_peer_requests(test, nodes):
     """Returns the average number of node-to-node requests that one client request causes at QUORUM."""
     if nodes == 1:
         return 0.0
@@ -60,18 +62,18 @@ def peer_requests(test, nodes):
 
 def measure_cluster(nodes, options):
     """Starts a cluster of `nodes` nodes, and yields `((test, rate), median stats)` for each test and rate."""
-    # Use the three-node configuration `Three`, but with a different number of nodes and a memory limit.
-    system = type("Cluster", (Three,), {"nodes": nodes, "flags": (*Three.flags, "--memory", "512mb")})(options.binary)
+    # Use the three-node configuration `ThreeNodes`, but with a different number of nodes and a memory limit.
+    system = type("Cluster", (ThreeNodes,), {"node_count": nodes, "server_flags": (*ThreeNodes.server_flags, "--memory", "512mb")})(options.binary)
 
     def run(test, rate):
         before = loopback_traffic()
-        stats = paced.run(system.cluster.ports, system.pids, test, rate, 1.0, KEYS)
-        size, segments = (end - start for end, start in zip(loopback_traffic(), before))
-        return {"segments": segments / rate, "bytes": size // rate, "p99 ms": stats["p99 ms"], "CPU µs": stats["CPU µs"]}
+        stats = paced.run_test(system.cluster.ports, system.pids, test, rate, 1.0, KEY_COUNT)
+        byte_count, segments = (end - start for end, start in zip(loopback_traffic(), before))
+        return {"segments": segments / rate, "bytes": byte_count // rate, "p99 ms": stats["p99 ms"], "CPU µs": stats["CPU µs"]}
 
     try:
-        load(system.port, KEYS, len(paced.VALUE))
-        measure.wait_idle(system.pids)
+        load_keys(system.port, KEY_COUNT, len(paced.VALUE))
+        measure.wait_until_idle(system.pids)
         for case in ((test, rate) for test in TESTS for rate in RATES):
             yield case, report.medians([run(*case) for _ in range(options.rounds)])
     finally:

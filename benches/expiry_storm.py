@@ -1,10 +1,12 @@
 #!/usr/bin/env python3
 """Measures client latency and disk usage while the expiry sweeper removes a million keys that expire at the same time.
 
-Starts a cluster and loads keys that all have the same expiry time. Then runs redis-benchmark repeatedly,
-before and after that time, to read and write a separate set of keys that never expire. For each measurement
-interval (a run of GETs followed by a run of SETs), prints the throughput, the p50 and p99 latencies, and the
-number of keys that the sweepers have removed so far.
+The expiry sweeper is the background task of each node that removes expired keys.
+
+The script starts a cluster and loads keys that all have the same expiry time. It then runs redis-benchmark
+repeatedly, before and after that time, to read and write a separate set of keys that never expire. For each
+measurement interval (a run of GETs followed by a run of SETs), it prints the throughput, the p50 and p99
+latencies, and the number of keys that the sweepers have removed so far.
 """
 
 import argparse
@@ -34,12 +36,12 @@ def main():
         command += ["--", "--replication-factor", str(min(3, options.nodes))]
         with open(os.path.join(directory, "log"), "w", encoding="utf-8") as log:
             # Use a separate process group, so that Ctrl-C reaches only this script, which then stops the cluster.
-            dev = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)
+            dev_process = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)
             try:
-                measure_expiry(options, directory, dev.pid)
+                measure_expiry(options, directory, dev_process.pid)
             finally:
-                dev.send_signal(signal.SIGTERM)
-                dev.wait(timeout=30)
+                dev_process.send_signal(signal.SIGTERM)
+                dev_process.wait(timeout=30)
 
 
 def measure_expiry(options, directory, dev_pid):
@@ -49,11 +51,11 @@ def measure_expiry(options, directory, dev_pid):
     """
     ports = [options.port + index for index in range(options.nodes)]
     wait_for_cluster(ports, options.nodes)
-    pids = children(dev_pid)
-    load(ports[0], options.hot_keys, options.value_bytes, "key:{:012d}", None)
-    expires_at = time.time() + options.lead
+    pids = child_pids(dev_pid)
+    load_keys(ports[0], options.non_expiring_keys, options.value_bytes, "key:{:012d}", None)
+    expires_at = time.time() + options.seconds_until_expiry
     started = time.monotonic()
-    load(ports[0], options.keys, options.value_bytes, "storm:{}", int(expires_at * 1_000))
+    load_keys(ports[0], options.keys, options.value_bytes, "storm:{}", int(expires_at * 1_000))
     print(f"loaded {options.keys:,} keys on {options.nodes} nodes in {time.monotonic() - started:.1f} s; "
           f"{disk_bytes(directory) / 1e6:.0f} MB on disk", flush=True)
     if time.time() > expires_at:
@@ -61,31 +63,31 @@ def measure_expiry(options, directory, dev_pid):
     print("| seconds since expiry | keys swept, sum over all nodes | GET/s | p50 ms | p99 ms "
           "| SET/s | p50 ms | p99 ms | CPU seconds of all nodes |\n" + "|---" * 9 + "|")
     # Every replica of a key removes its own copy, so each key is counted once per replica.
-    total, deadline = options.keys * min(3, options.nodes), expires_at + options.seconds
-    time.sleep(max(0.0, expires_at - time.time() - options.before))
+    expected_swept_keys, deadline = options.keys * min(3, options.nodes), expires_at + options.seconds_after_expiry
+    time.sleep(max(0.0, expires_at - time.time() - options.seconds_before_expiry))
     while time.time() < deadline:
-        elapsed, cpu = time.time() - expires_at, cpu_seconds(pids)
-        stats = [benchmark(options, test) for test in ("get", "set")]
+        seconds_since_expiry, cpu_before = time.time() - expires_at, cpu_seconds(pids)
+        stats = [run_redis_benchmark(options, test) for test in ("get", "set")]
         swept_keys = sum(swept_count(port) for port in ports)
         cells = [f"{value:.2f}" if value < 1_000 else f"{value:,.0f}" for row in stats for value in row]
-        print(f"| {elapsed:.0f} | {swept_keys:,} | {' | '.join(cells)} | {cpu_seconds(pids) - cpu:.1f} |", flush=True)
-        if swept_keys >= total:
+        print(f"| {seconds_since_expiry:.0f} | {swept_keys:,} | {' | '.join(cells)} | {cpu_seconds(pids) - cpu_before:.1f} |", flush=True)
+        if swept_keys >= expected_swept_keys:
             break
-    while sum(swept_count(port) for port in ports) < total:
+    while sum(swept_count(port) for port in ports) < expected_swept_keys:
         time.sleep(0.5)
     print(f"all keys were swept {time.time() - expires_at:.0f} s after they expired; {disk_bytes(directory) / 1e6:.0f} MB on disk")
 
 
-def load(port, keys, value_bytes, key_format, expires_at_ms):
-    """Writes `keys` keys, whose names are built from `key_format` and a sequence number.
+def load_keys(port, key_count, value_bytes, key_format, expires_at_ms):
+    """Writes `key_count` keys, whose names are built from `key_format` and a sequence number.
 
     The keys expire at `expires_at_ms`, or never if that is None.
     """
     value = b"x" * value_bytes
     expiry_args = [] if expires_at_ms is None else [b"PXAT", str(expires_at_ms).encode()]
     with socket.create_connection(("127.0.0.1", port)) as connection:
-        for first in range(0, keys, BATCH_KEYS):
-            numbers = range(first, min(first + BATCH_KEYS, keys))
+        for batch_start in range(0, key_count, BATCH_KEYS):
+            numbers = range(batch_start, min(batch_start + BATCH_KEYS, key_count))
             connection.sendall(b"".join(encode_command([b"SET", key_format.format(n).encode(), value, *expiry_args]) for n in numbers))
             bytes_left = len(numbers) * len(b"+OK\r\n")
             while bytes_left > 0:
@@ -100,10 +102,10 @@ def encode_command(args):
     return b"*%d\r\n" % len(args) + b"".join(b"$%d\r\n%s\r\n" % (len(arg), arg) for arg in args)
 
 
-def benchmark(options, test):
-    """Runs redis-benchmark for one interval. Returns operations per second, and p50 and p99 in milliseconds."""
+def run_redis_benchmark(options, test):
+    """Runs `test` ("get" or "set") once. Returns operations per second, and the p50 and p99 latencies in milliseconds."""
     command = ["redis-benchmark", "-p", str(options.port), "-c", "50", "-d", str(options.value_bytes), "-t", test]
-    command += ["-r", str(options.hot_keys), "-n", str(options.requests), "--csv"]
+    command += ["-r", str(options.non_expiring_keys), "-n", str(options.requests), "--csv"]
     output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     row = next(row for row in csv.DictReader(output.splitlines()) if row["test"].lower() == test)
     return float(row["rps"]), float(row["p50_latency_ms"]), float(row["p99_latency_ms"])
@@ -131,7 +133,7 @@ def redis_cli(port, *args):
     return result.stdout
 
 
-def children(pid):
+def child_pids(pid):
     """Returns the PIDs of the child processes of `pid`."""
     with open(f"/proc/{pid}/task/{pid}/children", encoding="ascii") as file:
         return [int(child) for child in file.read().split()]
@@ -154,15 +156,16 @@ def parse_arguments():
     parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--port", type=int, default=7600)
     parser.add_argument("--keys", type=int, default=1_000_000, help="number of keys that expire at the same time")
-    parser.add_argument("--hot-keys", type=int, default=100_000,
+    parser.add_argument("--hot-keys", dest="non_expiring_keys", type=int, default=100_000,
                         help="number of non-expiring keys that clients read and write")
     parser.add_argument("--value-bytes", type=int, default=64)
     parser.add_argument("--requests", type=int, default=100_000,
                         help="number of GETs, and of SETs, per measurement interval")
-    parser.add_argument("--lead", type=float, default=45, help="seconds from the start of loading until the keys expire")
-    parser.add_argument("--before", type=float, default=12,
+    parser.add_argument("--lead", dest="seconds_until_expiry", type=float, default=45,
+                        help="seconds from the start of loading until the keys expire")
+    parser.add_argument("--before", dest="seconds_before_expiry", type=float, default=12,
                         help="start measuring this many seconds before the keys expire")
-    parser.add_argument("--seconds", type=float, default=60,
+    parser.add_argument("--seconds", dest="seconds_after_expiry", type=float, default=60,
                         help="stop measuring at most this many seconds after the keys expire")
     return parser.parse_args()
 

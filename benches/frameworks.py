@@ -2,8 +2,9 @@
 """Compares Gyre with redis-server on application workloads: transactions, scripts, a job queue and pub/sub.
 
 Each round runs every case (workload) on each system in turn, so that other load on the machine affects all
-systems equally. Each measurement starts when the servers are idle. For each case and system, prints the
-median throughput, its ratio to Redis's (higher is better), and the CPU time of all server processes.
+systems equally. Each measurement starts when the servers are idle. For each case and system, the script
+prints the median throughput, its ratio to the throughput of Redis (higher is better), and the CPU time of all
+server processes.
 """
 
 import argparse
@@ -16,11 +17,11 @@ sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 
 from side import client, measure  # noqa: E402
-from side.systems import BINARY, SYSTEMS  # noqa: E402
+from side.systems import DEFAULT_BINARY, SYSTEMS  # noqa: E402
 
 # redis-server, Gyre with one node, and Gyre with three nodes.
 MEASURED_SYSTEMS = ("redis", "one", "three")
-KEYS = 100_000
+KEY_COUNT = 100_000
 SETS_PER_TRANSACTION = 10
 
 ONE_KEY_SCRIPT = """
@@ -83,98 +84,100 @@ return #data
 """
 
 
-def transaction(system, requests):
+def benchmark_transaction(system, requests):
     """Benchmarks a transaction of ten SETs. Returns operations per second, like every function in `CASES`."""
     def make_request():
-        sets = (client.request("set", f"key:{random.randrange(KEYS)}", "value") for _ in range(SETS_PER_TRANSACTION))
-        return client.request("multi") + b"".join(sets) + client.request("exec")
+        set_commands = (client.encode_command("set", f"key:{random.randrange(KEY_COUNT)}", "value") for _ in range(SETS_PER_TRANSACTION))
+        return client.encode_command("multi") + b"".join(set_commands) + client.encode_command("exec")
 
     expected = b"+OK\r\n" + b"+QUEUED\r\n" * SETS_PER_TRANSACTION + b"*%d\r\n" % SETS_PER_TRANSACTION + b"+OK\r\n" * SETS_PER_TRANSACTION
-    return client.repeat(system.port, measure.CLIENTS, requests, make_request, expected)
+    return client.measure_throughput(system.port, measure.CLIENTS, requests, make_request, expected)
 
 
-def script(text, *args):
-    """Returns a benchmark function that runs the script `text` with the EVAL arguments `args`."""
+def script_benchmark(source, *args):
+    """Returns a benchmark function that runs the Lua script `source` with the EVAL arguments `args`."""
     def run(system, requests):
-        command = ["eval", " ".join(text.split("\n")).strip(), *map(str, args)]
-        return measure.benchmark(system.port, system.pids, requests, KEYS, command)["rps"]
+        command = ["eval", " ".join(source.split("\n")).strip(), *map(str, args)]
+        return measure.run_redis_benchmark(system.port, system.pids, requests, KEY_COUNT, command)["rps"]
 
     return run
 
 
-def publish(subscriber_count):
+def publish_benchmark(subscriber_count):
     """Returns a benchmark function that publishes to `subscriber_count` subscribers.
 
     The benchmark function returns only after the subscribers have received every message.
     """
     def run(system, requests):
+        # With many subscribers each PUBLISH is expensive, so send only a tenth of the requests.
         requests //= 10 if subscriber_count > 1 else 1
         message_bytes = len(b"*3\r\n$7\r\nmessage\r\n$4\r\nnews\r\n$4\r\ntext\r\n")
         with client.Subscribers(system.port, subscriber_count, b"news") as subscribers:
-            rps = measure.benchmark(system.port, system.pids, requests, 0, ["publish", "news", "text"])["rps"]
+            rps = measure.run_redis_benchmark(system.port, system.pids, requests, 0, ["publish", "news", "text"])["rps"]
             subscribers.wait_for(message_bytes * requests * subscriber_count)
         return rps
 
     return run
 
 
-def blocking_pop(system, requests):
-    """Measures the median latency from LPUSH to the reply of a blocked BRPOP, and returns its inverse as a rate."""
+def benchmark_blocking_pop(system, requests):
+    """Measures the median latency from an LPUSH to the reply of a blocked BRPOP. Returns 1 / latency, in operations per second."""
     return 1 / statistics.median(client.blocking_pop_latencies(system.port, max(requests // 50, 20)))
 
 
-def queue(system, requests):
+def benchmark_job_queue(system, requests):
     """Adds jobs to one queue, and then processes them. Returns the average number of scripts per second."""
-    rates = [script(text, 1, "bull:mail:", "worker:1", 1766600000000)(system, requests) for text in (ADD_JOB_SCRIPT, PROCESS_JOB_SCRIPT)]
+    rates = [script_benchmark(source, 1, "bull:mail:", "worker:1", 1766600000000)(system, requests) for source in (ADD_JOB_SCRIPT, PROCESS_JOB_SCRIPT)]
     return statistics.harmonic_mean(rates)
 
 
+# redis-benchmark replaces `__rand_int__` with a random number.
 RANDOM_KEYS = [f"{name}:__rand_int__" for name in "abcde"]
 CASES = {
-    "transaction of 10 SETs": transaction,
-    "script, one key": script(ONE_KEY_SCRIPT, 1, RANDOM_KEYS[0]),
-    "script, five keys": script(FIVE_KEYS_SCRIPT, 5, *RANDOM_KEYS),
-    "job queue scripts": queue,
-    "BRPOP woken by LPUSH": blocking_pop,
-    "PUBLISH to 1 subscriber": publish(1),
-    "PUBLISH to 100 subscribers": publish(100),
+    "transaction of 10 SETs": benchmark_transaction,
+    "script, one key": script_benchmark(ONE_KEY_SCRIPT, 1, RANDOM_KEYS[0]),
+    "script, five keys": script_benchmark(FIVE_KEYS_SCRIPT, 5, *RANDOM_KEYS),
+    "job queue scripts": benchmark_job_queue,
+    "BRPOP woken by LPUSH": benchmark_blocking_pop,
+    "PUBLISH to 1 subscriber": publish_benchmark(1),
+    "PUBLISH to 100 subscribers": publish_benchmark(100),
 }
 
 
 def main():
     """Runs the comparison."""
     options = parse_arguments()
-    running, results = {}, {}
+    running_systems, results = {}, {}
     try:
         for name in MEASURED_SYSTEMS:
-            running[name] = SYSTEMS[name](options.binary)
-        pids = [pid for system in running.values() for pid in system.pids]
-        for number in range(options.rounds):
+            running_systems[name] = SYSTEMS[name](options.binary)
+        pids = [pid for system in running_systems.values() for pid in system.pids]
+        for round_number in range(options.rounds):
             for case in options.only:
                 # Reverse the order of the systems in every second round.
-                for name, system in list(running.items())[:: -1 if number % 2 else 1]:
-                    measure.wait_idle(pids)
-                    before = measure.cpu_seconds(system.pids)
+                for name, system in list(running_systems.items())[:: -1 if round_number % 2 else 1]:
+                    measure.wait_until_idle(pids)
+                    cpu_before = measure.cpu_seconds(system.pids)
                     rate = CASES[case](system, options.requests)
-                    cpu_seconds = measure.cpu_seconds(system.pids) - before
+                    cpu_seconds = measure.cpu_seconds(system.pids) - cpu_before
                     results.setdefault((case, name), []).append((rate, cpu_seconds))
     finally:
-        for system in running.values():
+        for system in running_systems.values():
             system.stop()
     print(f"{options.rounds} rounds, {options.requests:,} requests, {measure.CLIENTS} clients\n")
     headers = [f"{SYSTEMS[name].title}: op/s | ratio to Redis | CPU seconds" for name in MEASURED_SYSTEMS]
     print("| | " + " | ".join(headers) + " |")
     print("|" + "---|" * (1 + 3 * len(MEASURED_SYSTEMS)))
     for case in options.only:
-        rates = {name: [statistics.median(values) for values in zip(*results[case, name])] for name in MEASURED_SYSTEMS}
-        cells = [f"{rate:,.0f} | {rate / rates['redis'][0]:.2f} | {cpu_seconds:.2f}" for rate, cpu_seconds in rates.values()]
+        medians = {name: [statistics.median(values) for values in zip(*results[case, name])] for name in MEASURED_SYSTEMS}
+        cells = [f"{rate:,.0f} | {rate / medians['redis'][0]:.2f} | {cpu_seconds:.2f}" for rate, cpu_seconds in medians.values()]
         print(f"| {case} | " + " | ".join(cells) + " |")
 
 
 def parse_arguments():
     """Parses the command line."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
-    parser.add_argument("--binary", default=BINARY, help="gyre binary (default: %(default)s)")
+    parser.add_argument("--binary", default=DEFAULT_BINARY, help="gyre binary (default: %(default)s)")
     parser.add_argument("--rounds", type=int, default=9, help="number of rounds (default: %(default)s)")
     parser.add_argument("--requests", type=int, default=20_000, help="requests per case (default: %(default)s)")
     parser.add_argument("--only", action="append", choices=list(CASES),

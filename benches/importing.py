@@ -15,7 +15,7 @@ sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 
 from side import measure  # noqa: E402
-from side.systems import ROOT, Three, load  # noqa: E402
+from side.systems import ROOT, ThreeNodes, load_keys  # noqa: E402
 
 from harness.resp import Resp, split_address  # noqa: E402
 from harness.servers import RedisReference  # noqa: E402
@@ -27,35 +27,36 @@ VALUE_BYTES = 20
 def main():
     """Runs both imports. Returns 0 or an error message, for `sys.exit`."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
-    binary = os.path.join(os.environ.get("CARGO_TARGET_DIR") or os.path.join(ROOT, "target"), "release", "gyre")
-    parser.add_argument("--binary", default=binary, help="gyre binary (default: %(default)s)")
+    default_binary = os.path.join(os.environ.get("CARGO_TARGET_DIR") or os.path.join(ROOT, "target"), "release", "gyre")
+    parser.add_argument("--binary", default=default_binary, help="gyre binary (default: %(default)s)")
     parser.add_argument("--keys", type=int, default=1_000_000, help="number of 20-byte strings to import (default: %(default)s)")
     parser.add_argument("--limit-seconds", type=float, default=15, help="maximum duration of an import (default: %(default)s)")
     options = parser.parse_args()
+    # Start a standalone Redis server without a Redis Cluster. `redis.standalone` is the server's address.
     with RedisReference(cluster_nodes=0) as redis, Resp(redis.standalone, TIMEOUT_SECONDS) as source:
-        load(split_address(redis.standalone)[1], options.keys, VALUE_BYTES)
+        load_keys(split_address(redis.standalone)[1], options.keys, VALUE_BYTES)
         source.call("SAVE")
-        dump = os.path.join(source.call("CONFIG", "GET", "dir")[1].decode(), "dump.rdb")
-        durations = [time_import(options, "redis://", f"redis://{redis.standalone}"), time_import(options, "dump.rdb", dump)]
+        dump_path = os.path.join(source.call("CONFIG", "GET", "dir")[1].decode(), "dump.rdb")
+        durations = [time_import(options, "redis://", f"redis://{redis.standalone}"), time_import(options, "dump.rdb", dump_path)]
     return f"an import took longer than {options.limit_seconds:g} s" if max(durations) > options.limit_seconds else 0
 
 
-def time_import(options, name, source):
-    """Imports `source` into a new cluster, and returns the duration in seconds. `name` labels the output."""
-    system = Three(options.binary)
+def time_import(options, label, source):
+    """Imports `source` into a new cluster, and returns the duration in seconds. The output line starts with `label`."""
+    system = ThreeNodes(options.binary)
     try:
         command = [options.binary, "import", source, "--port", str(system.port)]
-        started, before = time.monotonic(), os.times()
+        started, times_before = time.monotonic(), os.times()
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL, timeout=TIMEOUT_SECONDS)
-        elapsed, after = time.monotonic() - started, os.times()
-        import_cpu = after.children_user + after.children_system - before.children_user - before.children_system
-        nodes_cpu = measure.cpu_seconds(system.pids)
+        elapsed, times_after = time.monotonic() - started, os.times()
+        import_cpu_seconds = times_after.children_user + times_after.children_system - times_before.children_user - times_before.children_system
+        nodes_cpu_seconds = measure.cpu_seconds(system.pids)
         with Resp(system.cluster.addresses[1], TIMEOUT_SECONDS) as node:
-            assert (keys := node.call("DBSIZE")) == options.keys, f"imported {keys:,} of {options.keys:,} keys"
+            assert (imported_keys := node.call("DBSIZE")) == options.keys, f"imported {imported_keys:,} of {options.keys:,} keys"
     finally:
         system.stop()
-    print(f"{name}: {keys:,} keys in {elapsed:.1f} s; "
-          f"CPU time: {import_cpu:.1f} s in `gyre import`, {nodes_cpu:.1f} s in the nodes", flush=True)
+    print(f"{label}: {imported_keys:,} keys in {elapsed:.1f} s; "
+          f"CPU time: {import_cpu_seconds:.1f} s in `gyre import`, {nodes_cpu_seconds:.1f} s in the nodes", flush=True)
     return elapsed
 
 

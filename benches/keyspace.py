@@ -2,8 +2,10 @@
 """Compares Gyre with redis-server on commands that cover the whole keyspace: DBSIZE, INFO keyspace, RANDOMKEY, full SCANs and KEYS.
 
 The commands are timed in five states: with a million live keys, after the keys have been deleted, after a
-restart that follows the deletion, after FLUSHALL, and after the keys have expired. Gyre keeps removed keys on
-disk for a while, and the benchmark shows whether they slow the commands down; the effect should be small.
+restart that follows the deletion, after FLUSHALL, and after the keys have expired. Removed keys still take up
+space on Gyre's disk for a while. The benchmark shows whether they slow the commands down; the effect should
+be small.
+
 Prints a table of durations in milliseconds, and the number of SCAN calls that a full scan takes.
 """
 
@@ -18,7 +20,7 @@ sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 
 from side import measure  # noqa: E402
-from side.systems import ROOT, SYSTEMS, load  # noqa: E402
+from side.systems import ROOT, SYSTEMS, load_keys  # noqa: E402
 from harness.resp import Resp, wait_until  # noqa: E402
 
 VALUE_BYTES = 64
@@ -38,25 +40,25 @@ def main():
         try:
             for state in options.states:
                 prepare_state(system, state, options.keys)
-                measure.wait_idle(system.pids)
+                measure.wait_until_idle(system.pids)
                 print(f"| {name} | {state} | " + " | ".join(measure_commands(system.port)) + " |", flush=True)
         finally:
             system.stop()
 
 
-def prepare_state(system, state, keys):
+def prepare_state(system, state, key_count):
     """Puts the system into `state`.
 
-    Loads `keys` keys, and then deletes, flushes or expires them, unless `state` is "live". The state
+    Loads `key_count` keys, and then deletes, flushes or expires them, unless `state` is "live". The state
     "restarted" is an exception: it restarts the servers with whatever data the previous state has left.
     """
     if state == "restarted":
         system.restart()
         return
-    load(system.port, keys, VALUE_BYTES)
+    load_keys(system.port, key_count, VALUE_BYTES)
     with Resp(f"127.0.0.1:{system.port}", 600.0) as client:
-        names = [f"key:{key:012d}" for key in range(keys)]
-        batches = [names[first : first + DELETE_BATCH_KEYS] for first in range(0, keys, DELETE_BATCH_KEYS)]
+        names = [f"key:{number:012d}" for number in range(key_count)]
+        batches = [names[batch_start : batch_start + DELETE_BATCH_KEYS] for batch_start in range(0, key_count, DELETE_BATCH_KEYS)]
         if state == "deleted":
             for batch in batches:
                 client.call("DEL", *batch)
@@ -73,27 +75,27 @@ def measure_commands(port):
     """Times each command, and returns the cells of one table row."""
     with Resp(f"127.0.0.1:{port}", 600.0) as client:
         commands = (["DBSIZE"], ["INFO", "keyspace"], ["RANDOMKEY"])
-        single_calls = [median_ms(lambda args=args: client.call(*args), CALLS_PER_COMMAND) for args in commands]
-        calls, cursor = 0, None
+        command_durations_ms = [median_ms(lambda args=args: client.call(*args), CALLS_PER_COMMAND) for args in commands]
+        scan_calls, cursor = 0, None
         while cursor != b"0":
             cursor, _ = client.call("SCAN", cursor or "0", "COUNT", "1000")
-            calls += 1
-        keys_ms = median_ms(lambda: client.call("KEYS", "nothing*"), 3)
-    scans = [median_ms(lambda count=count: scan(port, count), 1) for count in (10, 1_000)]
-    return [f"{duration:.2f}" for duration in [*single_calls, *scans]] + [str(calls), f"{keys_ms:.1f}"]
+            scan_calls += 1
+        keys_command_ms = median_ms(lambda: client.call("KEYS", "nothing*"), 3)
+    scan_durations_ms = [median_ms(lambda count=count: full_scan(port, count), 1) for count in (10, 1_000)]
+    return [f"{duration:.2f}" for duration in [*command_durations_ms, *scan_durations_ms]] + [str(scan_calls), f"{keys_command_ms:.1f}"]
 
 
-def scan(port, count):
-    """Runs a full SCAN. Parses as little of each reply as possible, to minimize client overhead."""
+def full_scan(port, count):
+    """Runs a full SCAN with the option COUNT `count`. Parses as little of each reply as possible, to minimize client overhead."""
     with socket.create_connection(("127.0.0.1", port), 600.0) as client:
         cursor = b"0"
         while True:
             client.sendall(b"SCAN %s COUNT %d\r\n" % (cursor, count))
-            page = client.recv(1 << 20)
+            reply = client.recv(1 << 20)
             # A complete reply has four lines of headers and cursor, followed by two lines per key.
-            while page.count(b"\r\n") < 4 or page.count(b"\r\n") < 4 + 2 * int(page.split(b"\r\n", 4)[3][1:]):
-                page += client.recv(1 << 20)
-            cursor = page.split(b"\r\n", 3)[2]
+            while reply.count(b"\r\n") < 4 or reply.count(b"\r\n") < 4 + 2 * int(reply.split(b"\r\n", 4)[3][1:]):
+                reply += client.recv(1 << 20)
+            cursor = reply.split(b"\r\n", 3)[2]
             if cursor == b"0":
                 return
 
@@ -111,8 +113,8 @@ def median_ms(action, repetitions):
 def parse_arguments():
     """Parses the command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    binary = os.path.join(os.environ.get("CARGO_TARGET_DIR", os.path.join(ROOT, "target")), "release", "gyre")
-    parser.add_argument("--binary", default=binary, help="gyre binary")
+    default_binary = os.path.join(os.environ.get("CARGO_TARGET_DIR", os.path.join(ROOT, "target")), "release", "gyre")
+    parser.add_argument("--binary", default=default_binary, help="gyre binary")
     parser.add_argument("--keys", type=int, default=1_000_000)
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=["redis", "one", "three"])
     states = ["live", "deleted", "restarted", "flushed", "expired"]

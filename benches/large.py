@@ -16,7 +16,7 @@ sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 
 from side import client, measure  # noqa: E402
-from side.systems import ROOT, Three  # noqa: E402
+from side.systems import ROOT, ThreeNodes  # noqa: E402
 
 from harness.resp import Resp, wait_until  # noqa: E402
 
@@ -28,36 +28,36 @@ MEMORY_LIMIT = "256mb"
 def main():
     """Runs the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
-    binary = os.path.join(os.environ.get("CARGO_TARGET_DIR") or os.path.join(ROOT, "target"), "release", "gyre")
-    parser.add_argument("--binary", default=binary, help="gyre binary (default: %(default)s)")
+    default_binary = os.path.join(os.environ.get("CARGO_TARGET_DIR") or os.path.join(ROOT, "target"), "release", "gyre")
+    parser.add_argument("--binary", default=default_binary, help="gyre binary (default: %(default)s)")
     parser.add_argument("--fields", type=int, default=10_000_000, help="number of fields in the hash (default: %(default)s)")
     options = parser.parse_args()
-    system = Three(options.binary)
+    system = ThreeNodes(options.binary)
     try:
-        step(system, f"write {options.fields:,} fields", lambda: fill(system.port, options.fields))
+        run_and_report(system, f"write {options.fields:,} fields", lambda: fill_hash(system.port, options.fields))
         # Limit memory only after loading. Otherwise writing each field would need a disk read, and loading
         # would take ten times as long.
         system.cluster.extra_flags += ["--memory", MEMORY_LIMIT]
-        step(system, f"restart all nodes with a memory limit of {MEMORY_LIMIT}", system.restart)
+        run_and_report(system, f"restart all nodes with a memory limit of {MEMORY_LIMIT}", system.restart)
         with Resp(system.cluster.addresses[0], TIMEOUT_SECONDS) as node:
-            for name, *rest in (["HGET"], ["HSET", "new"]):
+            for command, *extra_args in (["HGET"], ["HSET", "new"]):
                 fields = (f"field:{random.randrange(options.fields)}" for _ in range(1_000))
-                durations_ms = [timed(lambda field=field: node.call(name, "large", field, *rest)) * 1e3 for field in fields]
-                print(f"{name}: median {statistics.median(durations_ms):.2f} ms, max {max(durations_ms):.0f} ms", flush=True)
-            step(system, "DBSIZE and KEYS", lambda: (node.call("DBSIZE"), node.call("KEYS", "*")))
+                durations_ms = [duration_seconds(lambda field=field: node.call(command, "large", field, *extra_args)) * 1e3 for field in fields]
+                print(f"{command}: median {statistics.median(durations_ms):.2f} ms, max {max(durations_ms):.0f} ms", flush=True)
+            run_and_report(system, "DBSIZE and KEYS", lambda: (node.call("DBSIZE"), node.call("KEYS", "*")))
             measure_repair(system, node)
-            step(system, "DEL", lambda: node.call("DEL", "large"))
-            step(system, "HSET and HLEN on a new hash", lambda: (node.call("HSET", "large", "a", "1"), node.call("HLEN", "large")))
+            run_and_report(system, "DEL", lambda: node.call("DEL", "large"))
+            run_and_report(system, "HSET and HLEN on a new hash", lambda: (node.call("HSET", "large", "a", "1"), node.call("HLEN", "large")))
     finally:
         system.stop()
 
 
-def fill(port, fields):
-    """Writes `fields` fields to the hash, whose key is "large"."""
+def fill_hash(port, field_count):
+    """Writes `field_count` fields to the hash, whose key is "large"."""
     with client.connect(port) as connection:
-        for first in range(0, fields, BATCH_FIELDS):
-            args = (arg for number in range(first, first + BATCH_FIELDS) for arg in (f"field:{number}", number))
-            client.send_and_expect(connection, client.request("hset", "large", *args), b":%d\r\n" % BATCH_FIELDS)
+        for batch_start in range(0, field_count, BATCH_FIELDS):
+            args = (arg for number in range(batch_start, batch_start + BATCH_FIELDS) for arg in (f"field:{number}", number))
+            client.send_and_expect(connection, client.encode_command("hset", "large", *args), b":%d\r\n" % BATCH_FIELDS)
 
 
 def measure_repair(system, node):
@@ -67,34 +67,34 @@ def measure_repair(system, node):
     """
     system.cluster.processes[2].stop()
     node.call("HSET", "large", "missed", "1")
-    before = sum(repair_bytes(address) for address in system.cluster.addresses[:2])
+    bytes_sent_before = sum(repair_bytes_sent(address) for address in system.cluster.addresses[:2])
     system.cluster.start(2)
     system.cluster.wait_ready()
-    with Resp(system.cluster.addresses[2], TIMEOUT_SECONDS) as restarted:
-        restarted.call("CONSISTENCY", "ONE", "STRICT")
-        has_field = lambda: restarted.call("HEXISTS", "large", "missed") == 1  # noqa: E731
-        step(system, "repair a replica", lambda: wait_until("the replica has the field", has_field, TIMEOUT_SECONDS))
-    print(f"anti-entropy sent {sum(map(repair_bytes, system.cluster.addresses)) - before:,} bytes")
+    with Resp(system.cluster.addresses[2], TIMEOUT_SECONDS) as restarted_replica:
+        restarted_replica.call("CONSISTENCY", "ONE", "STRICT")
+        has_field = lambda: restarted_replica.call("HEXISTS", "large", "missed") == 1  # noqa: E731
+        run_and_report(system, "repair a replica", lambda: wait_until("the replica has the field", has_field, TIMEOUT_SECONDS))
+    print(f"anti-entropy sent {sum(map(repair_bytes_sent, system.cluster.addresses)) - bytes_sent_before:,} bytes")
 
 
-def repair_bytes(address):
+def repair_bytes_sent(address):
     """Returns the number of bytes that a node has sent for anti-entropy."""
     with Resp(address, TIMEOUT_SECONDS) as node:
         status = node.call("GYRE", "REPAIR", "STATUS")
     return dict(zip(status[::2], status[1::2]))[b"bytes-sent"]
 
 
-def timed(action):
+def duration_seconds(action):
     """Calls `action`, and returns its duration in seconds."""
     started = time.monotonic()
     action()
     return time.monotonic() - started
 
 
-def step(system, label, action):
+def run_and_report(system, label, action):
     """Calls `action`, and prints its duration and the peak memory of each node."""
-    elapsed = timed(action)
-    peaks = ", ".join(f"{measure.peak_bytes([pid]) >> 20}" for pid in system.pids)
+    elapsed = duration_seconds(action)
+    peaks = ", ".join(f"{measure.peak_memory_bytes([pid]) >> 20}" for pid in system.pids)
     print(f"{label}: {elapsed:.3f} s; peak memory of each node: {peaks} MiB", flush=True)
 
 

@@ -3,8 +3,8 @@
 
 The script asks a Redis server and a Gyre node which commands they have. It takes the notes about individual
 commands from commands.txt, which has the sections `[missing]` (unsupported commands) and `[different]`
-(supported commands that differ from Redis). The script fails if an unsupported command has no note, or if a
-note is about an unknown command or is in the wrong section.
+(supported commands that differ from Redis). The script fails if an unsupported command has no note, if a note
+is about an unknown command, or if a note is in the wrong section.
 """
 
 import argparse
@@ -21,11 +21,11 @@ from harness.resp import Resp  # noqa: E402
 from harness.servers import GyreCluster, DurableRedis  # noqa: E402
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
-NOTES = os.path.join(ROOT, "compat", "commands.txt")
-PAGE = os.path.join(ROOT, "docs", "compatibility.md")
-VERSION = (7, 2)
+NOTES_PATH = os.path.join(ROOT, "compat", "commands.txt")
+PAGE_PATH = os.path.join(ROOT, "docs", "compatibility.md")
+REDIS_VERSION = (7, 2)
 MISSING, DIFFERENT = "missing", "different"
-TITLES = {
+GROUP_TITLES = {
     "string": "Strings and counters", "bitmap": "Bitmaps", "hash": "Hashes", "list": "Lists", "set": "Sets",
     "sorted-set": "Sorted sets", "stream": "Streams", "geo": "Geospatial", "hyperloglog": "HyperLogLog",
     "generic": "Keys", "pubsub": "Pub/sub", "transactions": "Transactions",
@@ -40,8 +40,8 @@ def main():
     """
     options = parse_arguments()
     with DurableRedis(options.redis or reference_redis()) as redis:
-        redis_commands = {name: entry for name, entry in query_commands(redis.addresses[0]).items() if introduced_in(entry) <= VERSION}
-    if VERSION not in map(introduced_in, redis_commands.values()):
+        redis_commands = {name: entry for name, entry in query_commands(redis.addresses[0]).items() if introduced_in(entry) <= REDIS_VERSION}
+    if REDIS_VERSION not in map(introduced_in, redis_commands.values()):
         sys.exit("this Redis is older than 7.2: specify a newer one with --redis")
     with GyreCluster(options.binary, nodes=1) as gyre:
         gyre_commands = query_commands(gyre.addresses[0])
@@ -52,18 +52,18 @@ def main():
             errors.append(f"{name} is not supported: add a note with the reason")
         elif name in gyre_commands:
             missing_options = options_of(entry) - options_of(gyre_commands[name])
-            undocumented = [option for option in sorted(missing_options) if f"`{option}`" not in note]
-            errors += [f"{name} does not support {option}: mention that in its note" for option in undocumented]
+            undocumented_options = [option for option in sorted(missing_options) if f"`{option}`" not in note]
+            errors += [f"{name} does not support {option}: mention that in its note" for option in undocumented_options]
     if errors:
-        print(*(f"{os.path.relpath(NOTES, ROOT)}: {error}" for error in errors), sep="\n")
+        print(*(f"{os.path.relpath(NOTES_PATH, ROOT)}: {error}" for error in errors), sep="\n")
         return 1
     text = render(redis_commands, gyre_commands, notes)
     if options.check:
-        with open(PAGE) as file:
-            is_same = file.read() == text
-        print(f"{os.path.relpath(PAGE, ROOT)} " + ("is up to date" if is_same else "is out of date: run compat/commands.py"))
-        return 0 if is_same else 1
-    with open(PAGE, "w") as file:
+        with open(PAGE_PATH) as file:
+            is_up_to_date = file.read() == text
+        print(f"{os.path.relpath(PAGE_PATH, ROOT)} " + ("is up to date" if is_up_to_date else "is out of date: run compat/commands.py"))
+        return 0 if is_up_to_date else 1
+    with open(PAGE_PATH, "w") as file:
         file.write(text)
     return 0
 
@@ -71,8 +71,8 @@ def main():
 def parse_arguments():
     """Parses the command line."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
-    default = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
-    parser.add_argument("--binary", default=default, help="gyre binary to query (default: %(default)s)")
+    default_binary = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
+    parser.add_argument("--binary", default=default_binary, help="gyre binary to query (default: %(default)s)")
     parser.add_argument("--redis", help="redis-server 7.2 to query (default: from scripts/newer-references.sh)")
     parser.add_argument("--check", action="store_true", help="only check that the page is up to date")
     return parser.parse_args()
@@ -83,8 +83,8 @@ def reference_redis():
     installs nothing, falls back to the `redis-server` on the PATH.
     """
     script = os.path.join(ROOT, "scripts", "newer-references.sh")
-    found = subprocess.run([script], stdout=subprocess.PIPE, text=True, check=True).stdout.split()
-    return next((path for path in found if path.endswith("redis-server")), "redis-server")
+    paths = subprocess.run([script], stdout=subprocess.PIPE, text=True, check=True).stdout.split()
+    return next((path for path in paths if path.endswith("redis-server")), "redis-server")
 
 
 def query_commands(address):
@@ -96,30 +96,30 @@ def query_commands(address):
     with Resp(address) as server:
         docs, infos = to_dict(server.call("COMMAND", "DOCS")), server.call("COMMAND")
     flags = {info[0]: info[2] for info in infos}
-    found = {}
+    commands = {}
     for name, entry in docs.items():
         entry = to_dict(entry)
-        subcommands = {key: to_dict(each) for key, each in to_dict(entry.get(b"subcommands", [])).items()}
-        for key, each in (subcommands or {name: entry}).items():
-            found[key.decode()] = {**each, b"flags": flags.get(key, [])}
-    return found
+        subcommands = {full_name: to_dict(command_entry) for full_name, command_entry in to_dict(entry.get(b"subcommands", [])).items()}
+        for full_name, command_entry in (subcommands or {name: entry}).items():
+            commands[full_name.decode()] = {**command_entry, b"flags": flags.get(full_name, [])}
+    return commands
 
 
-def to_dict(flat):
+def to_dict(flat_list):
     """Converts a flat list of keys and values to a dict."""
-    return dict(zip(flat[::2], flat[1::2]))
+    return dict(zip(flat_list[::2], flat_list[1::2]))
 
 
 def options_of(entry):
     """Returns the keywords, such as `NX`, that the command described by `entry` accepts. Symbols, such as the
     `*` of XADD, are left out.
     """
-    found, arguments = set(), list(entry.get(b"arguments", []))
+    tokens, arguments = set(), list(entry.get(b"arguments", []))
     while arguments:
         argument = to_dict(arguments.pop())
-        found |= {argument[b"token"].decode()} if b"token" in argument else set()
+        tokens |= {argument[b"token"].decode()} if b"token" in argument else set()
         arguments += argument.get(b"arguments", [])
-    return {option for option in found if option[:1].isalpha()}
+    return {option for option in tokens if option[:1].isalpha()}
 
 
 def introduced_in(entry):
@@ -131,8 +131,8 @@ def read_notes(redis_commands, gyre_commands):
     """Returns the notes by command name, and a list of the errors in commands.txt."""
     notes, errors, group_notes = {}, [], []
     for section, pattern, note in read_lines():
-        # `@name` stands for all unsupported commands that belong to the group `name` or have the flag `name`,
-        # unless they have a note of their own.
+        # `@name` matches the unsupported commands that belong to the command group `name` or have the flag
+        # `name`. Its note applies only to those commands that have no note of their own.
         if pattern.startswith("@"):
             group_notes.append((pattern[1:], note))
             continue
@@ -151,10 +151,10 @@ def read_notes(redis_commands, gyre_commands):
             else:
                 notes[name] = note
     for group, note in group_notes:
-        members = [name for name, entry in redis_commands.items() if is_in_group(group, entry)]
-        members = [name for name in members if name not in gyre_commands and name not in notes]
-        notes.update(dict.fromkeys(members, note))
-        if not members:
+        group_commands = [name for name, entry in redis_commands.items() if is_in_group(group, entry)]
+        group_commands = [name for name in group_commands if name not in gyre_commands and name not in notes]
+        notes.update(dict.fromkeys(group_commands, note))
+        if not group_commands:
             errors.append(f"@{group} matches no unsupported command")
     return notes, errors
 
@@ -162,7 +162,7 @@ def read_notes(redis_commands, gyre_commands):
 def read_lines():
     """Yields `(section, name, note)` for each command name or name pattern in commands.txt."""
     section = None
-    with open(NOTES) as file:
+    with open(NOTES_PATH) as file:
         for line in file.read().splitlines():
             if line in (f"[{MISSING}]", f"[{DIFFERENT}]"):
                 section = line[1:-1]
@@ -178,19 +178,19 @@ def is_in_group(group, entry):
 
 def render(redis_commands, gyre_commands, notes):
     """Returns the page as Markdown."""
-    unknown = {entry[b"group"].decode() for entry in redis_commands.values()} - TITLES.keys()
-    if unknown:
-        raise ValueError(f"groups without a title: {unknown}")
-    missing = [name for name in redis_commands if name not in gyre_commands]
+    untitled_groups = {entry[b"group"].decode() for entry in redis_commands.values()} - GROUP_TITLES.keys()
+    if untitled_groups:
+        raise ValueError(f"groups without a title: {untitled_groups}")
+    unsupported_names = [name for name in redis_commands if name not in gyre_commands]
     summary = (
         f"Redis 7.2 has {len(redis_commands)} commands, counting each subcommand separately. "
-        f"Gyre supports {len(redis_commands) - len(missing)} of them, "
-        f"with all options unless noted here. The other {len(missing)} are listed with the reason for their omission. "
+        f"Gyre supports {len(redis_commands) - len(unsupported_names)} of them, "
+        f"with all options unless noted here. The other {len(unsupported_names)} are listed with the reason for their omission. "
         "[Commands](commands.md) describes the differences that apply to all commands, and Gyre's own commands. This page is "
         "generated by `compat/commands.py`, which queries both servers."
     )
     lines = ["# Redis compatibility", "", *textwrap.wrap(summary, 120, break_on_hyphens=False)]
-    for group, title in TITLES.items():
+    for group, title in GROUP_TITLES.items():
         names = sorted(name for name, entry in redis_commands.items() if entry[b"group"].decode() == group)
         lines += ["", f"## {title}", "", *render_section(names, gyre_commands, notes)]
     return "\n".join(lines) + "\n"
@@ -200,16 +200,16 @@ def render_section(names, gyre_commands, notes):
     """Returns the lines for one group: a sentence that lists the commands without notes, and a table of the
     commands with notes.
     """
-    same = [name for name in names if name in gyre_commands and name not in notes]
+    names_without_notes = [name for name in names if name in gyre_commands and name not in notes]
     rows = {}
     for name in names:
         if name in notes:
             rows.setdefault((name not in gyre_commands, notes[name]), []).append(name)
-    lines = [f"Same as in Redis: {format_names(same)}."] if same else []
+    lines = [f"Same as in Redis: {format_names(names_without_notes)}."] if names_without_notes else []
     if rows:
-        lines += [""] if same else []
+        lines += [""] if names_without_notes else []
         lines += ["| command | supported | notes |", "|---|---|---|"]
-        lines += [render_row(is_missing, note, found) for (is_missing, note), found in sorted(rows.items(), key=lambda r: r[0][0])]
+        lines += [render_row(is_missing, note, row_names) for (is_missing, note), row_names in sorted(rows.items(), key=lambda r: r[0][0])]
     return lines
 
 

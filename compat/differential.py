@@ -29,10 +29,10 @@ from harness.resp import RawResp  # noqa: E402
 from harness.servers import GyreCluster, RedisReference  # noqa: E402
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
-CASES = os.path.join(ROOT, "compat", "differential.txt")
+CASES_PATH = os.path.join(ROOT, "compat", "differential.txt")
 COMMANDS_PER_ROUND = 60
 # At the end of a round that `random_round` generates, these commands read every key in each of `DATABASES`.
-READS = [(b"TYPE",), (b"GET",), (b"OBJECT", b"ENCODING"), (b"PEXPIRETIME",), (b"HGETALL",), (b"SMEMBERS",)]
+READ_COMMANDS = [(b"TYPE",), (b"GET",), (b"OBJECT", b"ENCODING"), (b"PEXPIRETIME",), (b"HGETALL",), (b"SMEMBERS",)]
 DATABASES = [b"0", b"1", b"2"]
 
 
@@ -53,8 +53,8 @@ def main():
 def parse_arguments():
     """Parses the command line."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
-    default = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
-    parser.add_argument("--binary", default=default, help="gyre binary (default: %(default)s)")
+    default_binary = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
+    parser.add_argument("--binary", default=default_binary, help="gyre binary (default: %(default)s)")
     parser.add_argument("--redis", default="redis-server", help="redis-server binary (default: %(default)s)")
     parser.add_argument("--nodes", type=int, default=1, help="number of Gyre nodes (default: %(default)s)")
     parser.add_argument("--seed", default="1", help="seed for the random commands, or `new` for a random seed (default: 1)")
@@ -68,24 +68,24 @@ def parse_arguments():
 class ServerPair:
     """Connections to Redis and Gyre, which receive the same commands."""
 
-    def __init__(self, redis, gyre):
-        self.redis, self.gyre = RawResp(redis), RawResp(gyre)
+    def __init__(self, redis_address, gyre_address):
+        self.redis, self.gyre = RawResp(redis_address), RawResp(gyre_address)
         self.is_newer_than_7_0 = b"redis_version:7.0" not in self.redis.pipeline([[b"INFO", b"server"]])[0]
 
-    def difference(self, commands, protocol):
+    def first_difference(self, commands, protocol):
         """Runs `commands` on empty databases. Returns the first difference as
         `(index of the command, Redis's reply, Gyre's reply)`, or `None` if there is no difference. `protocol`
         is the RESP version.
         """
         commands = [[b"HELLO", protocol], [b"SELECT", b"0"], [b"FLUSHALL"], *commands]
         replies = zip(commands, send_commands(self.redis, commands), send_commands(self.gyre, commands), strict=True)
-        for index, (sent, expected, got) in enumerate(replies):
+        for index, (command, redis_reply, gyre_reply) in enumerate(replies):
             # The first reply is the one to HELLO, which describes the server and therefore always differs.
-            if index == 0 or expected == got or is_allowed(sent, expected, got):
+            if index == 0 or redis_reply == gyre_reply or is_allowed(command, redis_reply, gyre_reply):
                 continue
-            if not (self.is_newer_than_7_0 and is_valkey_difference(sent, expected, got)):
+            if not (self.is_newer_than_7_0 and is_valkey_difference(command, redis_reply, gyre_reply)):
                 # Do not count the three commands that were prepended above.
-                return index - 3, expected, got
+                return index - 3, redis_reply, gyre_reply
         return None
 
 
@@ -104,11 +104,11 @@ def send_commands(server, commands):
 def check_cases(pair):
     """Runs every case of differential.txt in RESP2 and RESP3. Returns the differences."""
     differences = []
-    with open(CASES) as file:
+    with open(CASES_PATH) as file:
         lines = [line.strip() for line in file if line.strip() and not line.startswith("#")]
     for line in lines:
         for protocol in (b"2", b"3"):
-            difference = pair.difference(parse(line), protocol)
+            difference = pair.first_difference(parse(line), protocol)
             if difference:
                 differences.append(describe(parse(line), protocol, difference))
     print(f"ran {len(lines)} cases from differential.txt", flush=True)
@@ -116,36 +116,36 @@ def check_cases(pair):
 
 
 def check_arity(pair):
-    """Sends every command that both servers support, once with one argument too few and once with one too
-    many. Returns the differences between the replies.
+    """Sends every command that both servers support with one argument too few. If the command takes a fixed
+    number of arguments, also sends it with one too many. Returns the differences between the replies.
     """
     names = re.findall(rb"^[a-z|-]+(?=\r$)", pair.gyre.pipeline([[b"COMMAND", b"LIST"]])[0], re.MULTILINE)
-    rows = pair.redis.pipeline([[b"COMMAND", b"INFO", name] for name in names])
+    info_replies = pair.redis.pipeline([[b"COMMAND", b"INFO", name] for name in names])
     differences = []
-    for name, row in zip(names, rows, strict=True):
-        arity = re.match(rb"\*1\r\n\*\d+\r\n\$\d+\r\n.*\r\n:(-?\d+)", row)
+    for name, info_reply in zip(names, info_replies, strict=True):
+        arity = re.match(rb"\*1\r\n\*\d+\r\n\$\d+\r\n.*\r\n:(-?\d+)", info_reply)
         args = name.split(b"|")
-        for count in wrong_counts(int(arity[1]), len(args)) if arity else []:
+        for count in wrong_argument_counts(int(arity[1]), len(args)) if arity else []:
             commands = [args + [b"x"] * (count - len(args))]
-            difference = pair.difference(commands, b"2")
+            difference = pair.first_difference(commands, b"2")
             if difference:
                 differences.append(describe(commands, b"2", difference))
     print(f"checked {len(names)} commands with a wrong number of arguments", flush=True)
     return differences
 
 
-def wrong_counts(arity, minimum):
+def wrong_argument_counts(arity, name_word_count):
     """Returns the argument counts that are one too low or one too high for a command with this `arity`.
 
     As in Redis, the counts include the command name, and a negative arity means "at least that many". Counts
-    below `minimum`, the number of words in the command name, are left out.
+    below `name_word_count`, the number of words in the command name, are left out.
     """
-    return [count for count in (abs(arity) - 1, arity + 1) if count >= minimum and (arity > 0 or count < -arity)]
+    return [count for count in (abs(arity) - 1, arity + 1) if count >= name_word_count and (arity > 0 or count < -arity)]
 
 
 def check_random(pair, options):
-    """Runs rounds of random commands, and returns the differences. If several differences occur in the same
-    command, and Redis's replies begin with the same 40 bytes, only the first difference is returned.
+    """Runs rounds of random commands, and returns the distinct differences. Two differences count as the same
+    if they occur in commands of the same name, and Redis's replies begin with the same 40 bytes.
     """
     rng = random.Random(options.seed)
     differences, rounds = {}, 0
@@ -153,13 +153,16 @@ def check_random(pair, options):
         rounds += 1
         protocol = rng.choice([b"2", b"3"])
         commands = lifecycle_commands(rng, COMMANDS_PER_ROUND) if rounds % 3 == 0 else random_round(rng, pair)
-        difference = pair.difference(commands, protocol)
+        difference = pair.first_difference(commands, protocol)
         if difference:
-            kind = (commands[difference[0]][0].upper(), difference[1][:40])
-            shrunk = shrink(pair, commands, protocol)
-            reproduced = pair.difference(shrunk, protocol)
-            text = describe(shrunk, protocol, reproduced) if reproduced else describe(commands, protocol, difference)
-            differences.setdefault(kind, text if reproduced else f"{text}\n    (not reproduced on a second attempt)")
+            signature = (commands[difference[0]][0].upper(), difference[1][:40])
+            shorter_commands = shrink(pair, commands, protocol)
+            reproduced_difference = pair.first_difference(shorter_commands, protocol)
+            if reproduced_difference:
+                text = describe(shorter_commands, protocol, reproduced_difference)
+            else:
+                text = f"{describe(commands, protocol, difference)}\n    (not reproduced on a second attempt)"
+            differences.setdefault(signature, text)
     print(f"ran {rounds} rounds of random commands", flush=True)
     return list(differences.values())
 
@@ -171,7 +174,7 @@ def random_round(rng, pair):
     if pair.is_newer_than_7_0:
         commands = [args for args in commands if not is_parsed_differently_after_7_0(args)]
     for db in DATABASES:
-        commands += [[b"SELECT", db], *([*read, key] for key in KEYS for read in READS)]
+        commands += [[b"SELECT", db], *([*read, key] for key in KEYS for read in READ_COMMANDS)]
         commands += [[b"SORT", key, b"ALPHA"] for key in KEYS]
         commands += [[b"XRANGE", key, b"-", b"+"] for key in KEYS]
         commands += [[b"XINFO", name, key] for key in KEYS for name in (b"STREAM", b"GROUPS")]
@@ -185,20 +188,20 @@ def shrink(pair, commands, protocol):
     """
     index = len(commands)
     while index > 0:
-        difference = pair.difference(commands, protocol)
+        difference = pair.first_difference(commands, protocol)
         index = min(index - 1, difference[0]) if difference else index - 1
         commands = commands[: difference[0] + 1] if difference else commands
-        shrunk = commands[:index] + commands[index + 1 :]
-        if pair.difference(shrunk, protocol):
-            commands = shrunk
+        shorter_commands = commands[:index] + commands[index + 1 :]
+        if pair.first_difference(shorter_commands, protocol):
+            commands = shorter_commands
     return commands
 
 
 def describe(commands, protocol, difference):
     """Formats a difference as a line for differential.txt, followed by both replies."""
-    index, expected, got = difference
-    line = " ; ".join(" ".join(map(quote, each)) for each in commands[: index + 1])
-    return f"{line}\n    RESP{protocol.decode()}, Redis: {expected[:300]!r}\n           Gyre:  {got[:300]!r}"
+    index, redis_reply, gyre_reply = difference
+    line = " ; ".join(" ".join(map(quote, command)) for command in commands[: index + 1])
+    return f"{line}\n    RESP{protocol.decode()}, Redis: {redis_reply[:300]!r}\n           Gyre:  {gyre_reply[:300]!r}"
 
 
 def quote(argument):

@@ -5,8 +5,8 @@ The methods are `gyre import` (from a running server, from an RDB file and from 
 `gyre export` to an RDB file that Redis then loads, `DUMP` and `RESTORE` in both directions, and Redis's
 `MIGRATE`.
 
-Each method is tested by one function, which returns a description of the first difference in the data, or an
-empty string. The function's docstring is printed as the label of its result.
+Each method is tested by one function. That function returns a description of the first difference in the
+data, or an empty string if there is none. Its docstring is printed as the label of its result.
 """
 
 import argparse
@@ -26,20 +26,20 @@ from harness.servers import GyreCluster, Process, responds_to_ping, free_ports  
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 TIMEOUT_SECONDS = 60
-SIZES = [1, 2, 10, 130, 600]
+COLLECTION_SIZES = [1, 2, 10, 130, 600]
 """The sizes of the test collections. Redis uses a compact encoding for a collection of up to 128 or 512
 elements, depending on its type. The sizes are chosen so that some are below these limits and some are above.
 """
-TTL_SLACK_MS = 20_000
+EXPIRY_TOLERANCE_MS = 20_000
 """How much the expiry time of a key may differ between the two servers."""
-LIBRARY = "#!lua name=library\nredis.register_function('answer', function() return 42 end)"
+FUNCTION_LIBRARY = "#!lua name=library\nredis.register_function('answer', function() return 42 end)"
 
 
 def main():
     """Tests every method with each Redis server, and returns the exit status."""
     options = parse_arguments()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # stop the servers on SIGTERM too
-    failed = 0
+    failure_count = 0
     with GyreCluster(options.binary) as gyre, Resp(gyre.addresses[0], TIMEOUT_SECONDS) as node:
         for binary in options.redis or ["redis-server"]:
             with Redis(binary) as redis:
@@ -50,16 +50,16 @@ def main():
                         difference = method(options.binary, redis, node, gyre.ports[0])
                     except (OSError, RespError, TimeoutError, subprocess.SubprocessError) as error:
                         difference = f"{type(error).__name__}: {error}"
-                    failed += bool(difference)
+                    failure_count += bool(difference)
                     print(f"{redis.version:14} {method.__doc__:52} {difference or 'ok'}", flush=True)
-    return 1 if failed else 0
+    return 1 if failure_count else 0
 
 
 def parse_arguments():
     """Parses the command line."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
-    default = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
-    parser.add_argument("--binary", default=default, help="gyre binary to start (default: %(default)s)")
+    default_binary = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
+    parser.add_argument("--binary", default=default_binary, help="gyre binary to start (default: %(default)s)")
     parser.add_argument("--redis", action="append", help="binary of a real Redis; repeatable (default: redis-server)")
     parser.add_argument("--seed", type=int, default=1, help="seed for the random test data (default: %(default)s)")
     return parser.parse_args()
@@ -105,10 +105,10 @@ class Redis:
 def populate(client, rng):
     """Replaces a server's data with keys of all types and sizes."""
     client.call("FLUSHALL")
-    client.call("FUNCTION", "LOAD", "REPLACE", LIBRARY)
+    client.call("FUNCTION", "LOAD", "REPLACE", FUNCTION_LIBRARY)
     for database in (0, 5):
         client.call("SELECT", database)
-        for size in SIZES:
+        for size in COLLECTION_SIZES:
             values = [random_value(rng) for _ in range(size)]
             client.call("SET", f"string:{size}", b"".join(values))
             client.call("RPUSH", f"list:{size}", *values)
@@ -150,14 +150,14 @@ def create_stream(client, rng, key, values):
     client.call("XDEL", key, *ids[::5])
 
 
-def contents(client):
+def read_all_keys(client):
     """Returns the type, value and expiry time of every key, indexed by database and key name."""
     keys = {}
     for database in (0, 5):
         client.call("SELECT", database)
         for key in client.call("KEYS", "*"):
-            kind = client.call("TYPE", key)
-            keys[database, key] = kind, READERS[kind](client, key), client.call("PEXPIRETIME", key)
+            key_type = client.call("TYPE", key)
+            keys[database, key] = key_type, VALUE_READERS[key_type](client, key), client.call("PEXPIRETIME", key)
     client.call("SELECT", 0)
     return keys
 
@@ -168,42 +168,42 @@ def stream_contents(client, key):
     info = dict(zip(info[::2], info[1::2]))
     groups = client.call("XINFO", "GROUPS", key)
     pending = client.call("XPENDING", key, "group", "-", "+", 1000)
-    names = [b"length", b"last-generated-id", b"max-deleted-entry-id", b"entries-added"]
+    info_fields = [b"length", b"last-generated-id", b"max-deleted-entry-id", b"entries-added"]
     consumers = client.call("XINFO", "CONSUMERS", key, "group")
     return (
-        client.call("XRANGE", key, "-", "+"), [info.get(name) for name in names], groups,
+        client.call("XRANGE", key, "-", "+"), [info.get(name) for name in info_fields], groups,
         [(entry_id, consumer, count) for entry_id, consumer, _, count in pending], [consumer[:4] for consumer in consumers],
     )  # fmt: skip
 
 
-def pairs(reply):
+def sorted_pairs(reply):
     """Converts a flat reply to a sorted list of pairs."""
     return sorted(zip(reply[::2], reply[1::2]))
 
 
-READERS = {
+VALUE_READERS = {
     "string": lambda client, key: client.call("GET", key),
     "list": lambda client, key: client.call("LRANGE", key, 0, -1),
     "set": lambda client, key: sorted(client.call("SMEMBERS", key)),
-    "hash": lambda client, key: pairs(client.call("HGETALL", key)),
+    "hash": lambda client, key: sorted_pairs(client.call("HGETALL", key)),
     "zset": lambda client, key: [
-        (member, float(number)) for member, number in pairs(client.call("ZRANGE", key, 0, -1, "WITHSCORES"))
+        (member, float(score)) for member, score in sorted_pairs(client.call("ZRANGE", key, 0, -1, "WITHSCORES"))
     ],
     "stream": stream_contents,
 }
 
 
-def compare(redis, gyre):
+def describe_difference(redis, gyre):
     """Describes the first difference between the data in Redis and in Gyre, or returns an empty string if the
     data is the same. `redis` and `gyre` are connections to the two servers.
     """
-    redis_keys, gyre_keys = contents(redis), contents(gyre)
+    redis_keys, gyre_keys = read_all_keys(redis), read_all_keys(gyre)
     for name in sorted(redis_keys.keys() | gyre_keys.keys()):
-        in_redis, in_gyre = redis_keys.get(name), gyre_keys.get(name)
-        if in_redis is None or in_gyre is None or in_redis[:2] != in_gyre[:2]:
-            return f"{name} is {str(in_redis)[:300]} in Redis, but {str(in_gyre)[:300]} in Gyre"
-        if (in_redis[2] < 0) != (in_gyre[2] < 0) or abs(in_redis[2] - in_gyre[2]) > TTL_SLACK_MS:
-            return f"{name} expires at {in_redis[2]} in Redis, but at {in_gyre[2]} in Gyre"
+        redis_entry, gyre_entry = redis_keys.get(name), gyre_keys.get(name)
+        if redis_entry is None or gyre_entry is None or redis_entry[:2] != gyre_entry[:2]:
+            return f"{name} is {str(redis_entry)[:300]} in Redis, but {str(gyre_entry)[:300]} in Gyre"
+        if (redis_entry[2] < 0) != (gyre_entry[2] < 0) or abs(redis_entry[2] - gyre_entry[2]) > EXPIRY_TOLERANCE_MS:
+            return f"{name} expires at {redis_entry[2]} in Redis, but at {gyre_entry[2]} in Gyre"
     return "" if redis_keys else "neither server has any keys"
 
 
@@ -215,17 +215,21 @@ def run_gyre(binary, *arguments):
         raise RespError(result.stderr)
 
 
+# The following functions each test one method. `binary` is the path of the `gyre` binary, `redis` is the
+# Redis server with the test data, `node` is a connection to a Gyre node, and `port` is that node's port.
+
+
 def import_from_server(binary, redis, node, port):
     """gyre import from a running Redis server"""
     run_gyre(binary, "import", f"redis://127.0.0.1:{redis.port}", "--port", port)
-    return compare(redis.client, node)
+    return describe_difference(redis.client, node)
 
 
 def import_rdb(binary, redis, node, port):
     """gyre import from an RDB file"""
     redis.client.call("SAVE")
     run_gyre(binary, "import", os.path.join(redis.directory, "dump.rdb"), "--port", port)
-    return compare(redis.client, node)
+    return describe_difference(redis.client, node)
 
 
 def import_aof(binary, redis, node, port):
@@ -234,10 +238,10 @@ def import_aof(binary, redis, node, port):
     client.call("CONFIG", "SET", "appendonly", "yes")
     persistence_info = lambda: client.call("INFO", "persistence")  # noqa: E731
     wait_until("the initial AOF rewrite has finished", lambda: b"aof_rewrite_in_progress:0" in persistence_info(), TIMEOUT_SECONDS)
-    client.call("RPUSH", "list:10", "behind")
+    client.call("RPUSH", "list:10", "appended")
     client.call("SET", "expires", "later", "PX", 30_000_000)
-    # The key `short` will have expired by the time of the import. When the import replays the INCR, it must
-    # not recreate the key.
+    # The key `short` will have expired by the time of the import. Replaying the INCR during the import must
+    # not recreate that key.
     client.call("SET", "short", 1, "PX", 400)
     client.call("INCR", "short")
     client.call("SELECT", 5)
@@ -250,7 +254,7 @@ def import_aof(binary, redis, node, port):
     path = multipart_dir if os.path.isdir(multipart_dir) else os.path.join(redis.directory, "appendonly.aof")
     run_gyre(binary, "import", path, "--port", port)
     client.call("CONFIG", "SET", "appendonly", "no")
-    return compare(client, node)
+    return describe_difference(client, node)
 
 
 def export_rdb(binary, redis, node, port):
@@ -259,7 +263,7 @@ def export_rdb(binary, redis, node, port):
     redis.stop()
     run_gyre(binary, "export", os.path.join(redis.directory, "dump.rdb"), "--port", port)
     redis.start()
-    return compare(redis.client, node)
+    return describe_difference(redis.client, node)
 
 
 def dump_and_restore(_binary, redis, node, _port):
@@ -271,7 +275,7 @@ def dump_and_restore(_binary, redis, node, _port):
             target.call("SELECT", database)
             for key in source.call("KEYS", "*"):
                 target.call("RESTORE", key, max(source.call("PTTL", key), 0), source.call("DUMP", key), "REPLACE")
-    return compare(client, node)
+    return describe_difference(client, node)
 
 
 def migrate(_binary, redis, node, port):
@@ -280,7 +284,7 @@ def migrate(_binary, redis, node, port):
         redis.client.call("SELECT", database)
         keys = redis.client.call("KEYS", "*")
         redis.client.call("MIGRATE", "127.0.0.1", port, "", database, 30_000, "COPY", "REPLACE", "KEYS", *keys)
-    return compare(redis.client, node)
+    return describe_difference(redis.client, node)
 
 
 if __name__ == "__main__":

@@ -2,11 +2,11 @@
 """Sends every command that Gyre supports, with edge-case arguments, to a three-node cluster.
 
 Commands are sent in four *modes*: one at a time, pipelined, inside MULTI, and from scripts. The fuzzer uses
-RESP2 and RESP3, and all consistency levels. The run fails if the fuzzer detects one of these faults in the
-server, which are called *findings*:
+RESP2 and RESP3, and all consistency levels. The run fails on the first *finding*, which is any of these
+faults in the server:
 
 - a node panics or exits;
-- a request is not answered;
+- a request gets no reply;
 - some node can no longer run a transaction that writes the test keys;
 - a node's resident memory exceeds a limit.
 
@@ -37,7 +37,7 @@ sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 
 from harness import fuzz_values as values  # noqa: E402
-from harness.fuzz_grammar import Generator, Samples, discover  # noqa: E402
+from harness.fuzz_grammar import Generator, Samples, discover_commands  # noqa: E402
 from harness.fuzz_session import HANG_SECONDS, Finding, Session  # noqa: E402
 from harness.resp import Resp, RespError, RawResp  # noqa: E402
 from harness.servers import GyreCluster  # noqa: E402
@@ -48,11 +48,13 @@ CONCURRENT_SESSIONS = 4
 COMMANDS_PER_SESSION = 8
 SEQUENCES_PER_PASS = 40
 COMMANDS_PER_SEQUENCE = 25
-ADMIN_PASS_EVERY = 8
-"""Admin commands are fuzzed after the first pass, and after each pass whose number is a multiple of this."""
+ADMIN_PASS_INTERVAL = 8
+"""Admin commands are fuzzed after the first pass, and after each pass whose number is a multiple of this
+interval.
+"""
 ADMIN_BATCHES = 3
 """How many batches of commands `Fuzzer.admin_pass` sends. Each batch contains every admin command."""
-SESSIONS_SHOWN = 2 * CONCURRENT_SESSIONS
+SESSIONS_SHOWN_MAX = 2 * CONCURRENT_SESSIONS
 """How many of the most recent sessions are printed when a finding is reported."""
 RSS_BYTES_MAX = 1 << 30
 """The limit on a node's resident memory. It is far more than a node needs for its caches and for the test
@@ -72,14 +74,14 @@ PANIC_STATUS = 101
 
 
 class Cluster(GyreCluster):
-    """A cluster under test. If `is_disposable` is true, the cluster receives admin commands, so it is not a
-    finding if the cluster rejects clients or if its nodes leave.
+    """A cluster under test. If `is_disposable` is true, the cluster receives admin commands. Those may
+    legitimately make it reject clients or remove nodes, so neither counts as a finding.
     """
 
     def __init__(self, binary, is_disposable):
         super().__init__(binary, extra_flags=NODE_FLAGS)
         self.is_disposable, self.log_offsets = is_disposable, [0] * len(self.ports)
-        self.rss_peak, self.is_stopped = 0, threading.Event()
+        self.peak_rss_bytes, self.stop_event = 0, threading.Event()
 
     def __enter__(self):
         super().__enter__()
@@ -87,7 +89,7 @@ class Cluster(GyreCluster):
         return self
 
     def stop(self):
-        self.is_stopped.set()
+        self.stop_event.set()
         for index, process in enumerate(self.processes):
             if process:
                 self.kill(index)
@@ -97,21 +99,21 @@ class Cluster(GyreCluster):
         """Kills any node whose resident memory exceeds `RSS_BYTES_MAX`, before the machine runs out of
         memory.
         """
-        while not self.is_stopped.wait(0.05):
+        while not self.stop_event.wait(0.05):
             for process in self.processes:
                 try:
                     with open(f"/proc/{process.child.pid}/statm", encoding="ascii") as statm:
                         rss = int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
                 except OSError:
                     continue
-                self.rss_peak = max(self.rss_peak, rss)
+                self.peak_rss_bytes = max(self.peak_rss_bytes, rss)
                 if rss > RSS_BYTES_MAX:
                     process.child.kill()
 
     def check_nodes(self):
         """Raises `Finding` if a node has panicked, exited or exceeded `RSS_BYTES_MAX`."""
-        if self.rss_peak > RSS_BYTES_MAX:
-            raise Finding(f"unbounded growth: a node's resident memory reached {self.rss_peak >> 20} MiB")
+        if self.peak_rss_bytes > RSS_BYTES_MAX:
+            raise Finding(f"unbounded growth: a node's resident memory reached {self.peak_rss_bytes >> 20} MiB")
         for index, process in enumerate(self.processes):
             with open(process.log_path, "rb") as log:
                 log.seek(self.log_offsets[index])
@@ -136,10 +138,10 @@ class Cluster(GyreCluster):
                 if self.is_disposable:
                     break
                 if time.monotonic() > deadline:
-                    raise Finding(f"the keys can no longer be written through {address}: {reply!r}{self._stuck_keys(address)}")
+                    raise Finding(f"the keys can no longer be written through {address}: {reply!r}{self._describe_unwritable_keys(address)}")
                 time.sleep(0.1)
 
-    def _stuck_keys(self, address):
+    def _describe_unwritable_keys(self, address):
         """Lists the keys that even a single-key transaction cannot write, with the state of their replicas.
         """
         text = ""
@@ -168,11 +170,11 @@ class Cluster(GyreCluster):
         # both paths are tested.
         send_commands(self.addresses[1], [["CONFIG", "SET", "notify-keyspace-events", "AKE"]])
         send_commands(self.addresses[2], [["CONFIG", "SET", "slowlog-log-slower-than", 0, "latency-monitor-threshold", 1]])
-        small = [key for key in values.ALL_KEYS if not key.startswith(("large", "long", "dense", "expired"))]
+        small_keys = [key for key in values.ALL_KEYS if not key.startswith(("large", "long", "dense", "expired"))]
         with Resp(self.addresses[0], HANG_SECONDS) as node:
             return Samples(
                 contexts={key: node.call("VC.GET", key)[0] for key in values.KEYS["string"]},
-                payloads={key: payload for key in small if (payload := node.call("DUMP", key))},
+                payloads={key: payload for key in small_keys if (payload := node.call("DUMP", key))},
                 nodes=[line.split()[0] for line in node.call("CLUSTER", "NODES").splitlines()],
                 settings=sorted(name.decode() for name in node.call("CONFIG", "GET", "*")[::2]),
             )
@@ -194,28 +196,30 @@ class Fuzzer:
     def __init__(self, binary, seed, cluster):
         self.binary, self.seed, self.cluster = binary, seed, cluster
         with Resp(cluster.addresses[0], HANG_SECONDS) as node:
-            self.specs = discover(node)
-        self.data_specs = [spec for spec in self.specs if "admin" not in spec.flags]
-        self.sent, self.succeeded = collections.Counter(), set()
-        self.recent, self.unfinished = collections.deque(maxlen=SESSIONS_SHOWN), []
+            # A *spec* describes one command: its name, group, flags and argument grammar.
+            self.specs = discover_commands(node)
+        self.non_admin_specs = [spec for spec in self.specs if "admin" not in spec.flags]
+        # `send_counts` is keyed by `(command name, mode)`.
+        self.send_counts, self.succeeded_commands = collections.Counter(), set()
+        self.recent_sessions, self.unfinished_sessions = collections.deque(maxlen=SESSIONS_SHOWN_MAX), []
 
-    def data_pass(self, rng):
+    def non_admin_pass(self, rng):
         """Runs one pass: sends each command that lacks the `admin` flag in each mode, and then the sequences
         of related commands.
         """
         generator = Generator(rng, self.cluster.populate())
-        self._run(self.cluster, self._sessions(generator, self.cluster, self.data_specs))
+        self._run(self.cluster, self._sessions(generator, self.cluster, self.non_admin_specs))
         self._run(self.cluster, (self._sequence_session(generator) for _ in range(SEQUENCES_PER_PASS)))
         self.cluster.check_writable()
 
     def admin_pass(self, rng):
         """Starts a disposable cluster, changes all of its settings, and sends it each admin command, mixed
-        with other commands. Starts a new cluster whenever the current one has locked clients out.
+        with non-admin commands. Starts a new cluster whenever the current one no longer accepts clients.
         """
         admin_specs = [spec for spec in self.specs if "admin" in spec.flags]
-        mixed = [admin_specs + rng.sample(self.data_specs, len(admin_specs)) for _ in range(ADMIN_BATCHES)]
+        mixed_batches = [admin_specs + rng.sample(self.non_admin_specs, len(admin_specs)) for _ in range(ADMIN_BATCHES)]
         # `None` stands for a special batch, whose sessions change all settings.
-        batches = [mixed[0], None, *mixed[1:]]
+        batches = [mixed_batches[0], None, *mixed_batches[1:]]
         while batches:
             with Cluster(self.binary, is_disposable=True) as cluster:
                 generator = Generator(rng, cluster.populate())
@@ -230,9 +234,9 @@ class Fuzzer:
 
     def finish(self):
         """Waits for the sessions that are still open."""
-        for session in self.unfinished:
+        for session in self.unfinished_sessions:
             session.join()
-        self._collect(self.cluster)
+        self._collect_results(self.cluster)
 
     def _settings_sessions(self, generator, cluster):
         """Yields sessions that try several values for every setting. The last value that a node accepts
@@ -243,16 +247,17 @@ class Fuzzer:
             for name in generator.samples.settings:
                 for value in generator.rng.sample(values.SETTING_VALUES, 5):
                     requests += self._with_pinned_settings("config|set", ["CONFIG", "SET", name, value])
-            yield Session(address, requests, "pipelined", may_close=True)
+            yield Session(address, requests, "pipelined", server_may_close=True)
 
     def _sessions(self, generator, cluster, specs):
         """Yields sessions that together send each command of `specs` in each mode."""
         rng, plans = generator.rng, []
         for mode in MODES:
-            shuffled = rng.sample(specs, len(specs))
-            # Send the flush commands last. Otherwise most other commands would find no keys.
-            shuffled = [spec for spec in shuffled if not spec.name.startswith("flush")]
-            plans += [(mode, shuffled[offset : offset + COMMANDS_PER_SESSION]) for offset in range(0, len(shuffled), COMMANDS_PER_SESSION)]
+            shuffled_specs = rng.sample(specs, len(specs))
+            # Leave out FLUSHDB and FLUSHALL here, and add them at the end. If they ran earlier, most other
+            # commands would find no keys.
+            shuffled_specs = [spec for spec in shuffled_specs if not spec.name.startswith("flush")]
+            plans += [(mode, shuffled_specs[offset : offset + COMMANDS_PER_SESSION]) for offset in range(0, len(shuffled_specs), COMMANDS_PER_SESSION)]
         rng.shuffle(plans)
         plans += [(mode, [spec for spec in specs if spec.name.startswith("flush")]) for mode in MODES]
         for mode, batch in plans:
@@ -261,22 +266,22 @@ class Fuzzer:
             session = self._session(generator, cluster, mode, [spec for spec in batch for _ in range(rng.choice([1, 2]))])
             yield session
             if rng.random() < 0.05:
-                yield Session(session.address, session.requests, "disconnect-without-reading", may_close=True)
+                yield Session(session.address, session.requests, "disconnect-without-reading", server_may_close=True)
 
     def _sequence_session(self, generator):
         """Returns a session that recreates a key, sometimes by restoring a corrupt `DUMP` payload. The
         session then sends many commands of one command group, such as `list` or `stream`, to that key.
         """
         rng = generator.rng
-        group = rng.choice([spec.group for spec in self.data_specs if values.keys_for(rng, spec.group)])
+        group = rng.choice([spec.group for spec in self.non_admin_specs if values.keys_for(rng, spec.group)])
         key = rng.choice(list(values.keys_for(rng, group)))
         generator.focus_keys = [key, key, key, rng.choice(list(values.keys_for(rng, group)))]
         setup = [["DEL", key], *values.setup_commands(key)]
         if key in generator.samples.payloads and rng.random() < 0.5:
             setup += [["RESTORE", key, 0, values.corrupt_payload(rng, generator.samples.payloads[key]), "REPLACE"] for _ in range(8)]
-        specs = [spec for spec in self.data_specs if spec.group == group]
-        generic = [spec for spec in self.data_specs if spec.group == "generic" and "blocking" not in spec.flags]
-        specs += rng.sample(generic, len(specs) // 6 + 1)
+        specs = [spec for spec in self.non_admin_specs if spec.group == group]
+        generic_specs = [spec for spec in self.non_admin_specs if spec.group == "generic" and "blocking" not in spec.flags]
+        specs += rng.sample(generic_specs, len(specs) // 6 + 1)
         return self._session(generator, self.cluster, rng.choice(MODES), rng.choices(specs, k=COMMANDS_PER_SEQUENCE), setup)
 
     def _session(self, generator, cluster, mode, specs, setup=()):
@@ -285,11 +290,11 @@ class Fuzzer:
         """
         rng, requests = generator.rng, []
         for spec in specs:
-            self.sent[spec.name, mode] += 1
+            self.send_counts[spec.name, mode] += 1
             requests += self._requests_for(generator, spec, mode)
         if mode == "multi":
-            requests = in_transactions(generator, requests)
-        requests = [*(("", args) for args in setup), *prelude(generator), *requests]
+            requests = wrap_in_transactions(generator, requests)
+        requests = [*(("", args) for args in setup), *connection_setup_requests(generator), *requests]
         style = mode if mode in ("plain", "pipelined") else rng.choice(["plain", "pipelined"])
         return Session(rng.choice(cluster.addresses), requests, style, cluster.is_disposable)
 
@@ -299,7 +304,7 @@ class Fuzzer:
         if mode != "script":
             return self._with_pinned_settings(spec.name, args)
         keys = [generator.key(spec.group) for _ in range(rng.randrange(3))]
-        call = rng.choice([["FCALL", "run"], ["EVAL_RO", values.WRAPPERS[0]], *(["EVAL", script] for script in values.WRAPPERS)])
+        call = rng.choice([["FCALL", "run"], ["EVAL_RO", values.WRAPPER_SCRIPTS[0]], *(["EVAL", script] for script in values.WRAPPER_SCRIPTS)])
         return [(f"{spec.name} in a script", [*call, len(keys), *keys, *args])]
 
     @staticmethod
@@ -307,41 +312,41 @@ class Fuzzer:
         """Returns a list that begins with the request `(name, args)`. If that request may change any of the
         `PINNED_SETTINGS`, it is followed by requests that restore them.
         """
-        pins = [setting for setting in PINNED_SETTINGS.items() if name == "config|set" and setting[0] in args]
-        return [(name, args), *(("", ["CONFIG", "SET", *setting]) for setting in pins)]
+        affected_settings = [setting for setting in PINNED_SETTINGS.items() if name == "config|set" and setting[0] in args]
+        return [(name, args), *(("", ["CONFIG", "SET", *setting]) for setting in affected_settings)]
 
     def _run(self, cluster, sessions):
-        """Starts `sessions`, at most `CONCURRENT_SESSIONS` at a time, and waits until each session has
-        either ended or is blocked in a command that `CLIENT UNBLOCK` cannot interrupt.
+        """Starts `sessions`, at most `CONCURRENT_SESSIONS` at a time, and waits until each session
+        has ended or is blocked in a command that `CLIENT UNBLOCK` cannot interrupt.
         """
         running = collections.deque()
         for session in sessions:
             if len(running) == CONCURRENT_SESSIONS:
-                running.popleft().released.wait()
-                self._collect(cluster)
+                running.popleft().ended_or_blocked.wait()
+                self._collect_results(cluster)
             session.start()
-            for group in (running, self.recent, self.unfinished):
-                group.append(session)
+            for session_list in (running, self.recent_sessions, self.unfinished_sessions):
+                session_list.append(session)
         for session in running:
-            session.released.wait()
-        self._collect(cluster)
+            session.ended_or_blocked.wait()
+        self._collect_results(cluster)
 
-    def _collect(self, cluster):
+    def _collect_results(self, cluster):
         """Collects the results of the sessions that have ended. Raises `Finding` if one has failed."""
-        ended = [session for session in self.unfinished if not session.is_alive()]
-        for session in ended:
-            self.unfinished.remove(session)
-            self.succeeded |= {name.split()[0] for name in session.succeeded if name}
+        ended_sessions = [session for session in self.unfinished_sessions if not session.is_alive()]
+        for session in ended_sessions:
+            self.unfinished_sessions.remove(session)
+            self.succeeded_commands |= {name.split()[0] for name in session.succeeded_commands if name}
             if session.finding:
-                self.recent.append(session)
+                self.recent_sessions.append(session)
         # Check the nodes before reporting a session's failure. If a node has panicked, a session's lost
         # connection is only a symptom, and the panic is what should be reported.
         cluster.check_nodes()
-        if finding := next((session.finding for session in ended if session.finding), None):
+        if finding := next((session.finding for session in ended_sessions if session.finding), None):
             raise Finding(finding)
 
 
-def prelude(generator):
+def connection_setup_requests(generator):
     """Returns the first requests of a new connection. They randomly choose its RESP version, consistency
     level, user and client tracking options.
     """
@@ -357,35 +362,35 @@ def prelude(generator):
     return [(name, args) for probability, name, args in choices if rng.random() < probability]
 
 
-def in_transactions(generator, requests):
+def wrap_in_transactions(generator, requests):
     """Wraps `requests` in transactions. The transactions are short, because one command with a wrong number
     of arguments aborts its whole transaction.
     """
-    rng, wrapped, rest = generator.rng, [], list(requests)
-    while rest:
+    rng, wrapped_requests, remaining_requests = generator.rng, [], list(requests)
+    while remaining_requests:
         count = rng.randint(1, 4)
-        wrapped += [("watch", ["WATCH", generator.key()])] if rng.random() < 0.2 else []
-        wrapped += [("multi", ["MULTI"]), *rest[:count], ("exec", ["EXEC"]) if rng.random() < 0.97 else ("discard", ["DISCARD"])]
-        del rest[:count]
-    return wrapped
+        wrapped_requests += [("watch", ["WATCH", generator.key()])] if rng.random() < 0.2 else []
+        wrapped_requests += [("multi", ["MULTI"]), *remaining_requests[:count], ("exec", ["EXEC"]) if rng.random() < 0.97 else ("discard", ["DISCARD"])]
+        del remaining_requests[:count]
+    return wrapped_requests
 
 
 def parse_arguments():
     """Parses the command line."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
-    default = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
-    parser.add_argument("--binary", default=default, help="gyre binary to start (default: %(default)s)")
+    default_binary = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
+    parser.add_argument("--binary", default=default_binary, help="gyre binary to start (default: %(default)s)")
     parser.add_argument("--seed", default="1", help="any string, or `new` for a random seed (default: %(default)s)")
-    length = parser.add_mutually_exclusive_group()
-    length.add_argument("--passes", type=int, default=8, help="run this many passes (default: %(default)s)")
-    length.add_argument("--seconds", type=float, help="keep starting new passes for this many seconds")
+    run_length = parser.add_mutually_exclusive_group()
+    run_length.add_argument("--passes", type=int, default=8, help="run this many passes (default: %(default)s)")
+    run_length.add_argument("--seconds", type=float, help="keep starting new passes for this many seconds")
     parser.add_argument("--first-pass", type=int, default=0, help="skip earlier passes, to reproduce a finding sooner")
     return parser.parse_args()
 
 
 def main():
     """Runs passes until there is a finding, or the limit set by `--passes` or `--seconds` is reached."""
-    options, started = parse_arguments(), time.monotonic()
+    options, start_time = parse_arguments(), time.monotonic()
     seed = str(random.randrange(1 << 32)) if options.seed == "new" else options.seed
     print(f"seed {seed}", flush=True)
     # Exit through the `with` block on SIGTERM, so that the nodes are stopped.
@@ -394,38 +399,38 @@ def main():
         fuzzer = Fuzzer(options.binary, seed, cluster)
         try:
             try:
-                for pass_count, number in enumerate(itertools.count(options.first_pass), 1):
-                    fuzzer.data_pass(random.Random(f"{seed}/{number}"))
-                    if pass_count == 1 or number % ADMIN_PASS_EVERY == 0:
-                        fuzzer.admin_pass(random.Random(f"{seed}/{number}/admin"))
-                    if pass_count >= options.passes if options.seconds is None else time.monotonic() - started >= options.seconds:
+                for pass_count, pass_number in enumerate(itertools.count(options.first_pass), 1):
+                    fuzzer.non_admin_pass(random.Random(f"{seed}/{pass_number}"))
+                    if pass_count == 1 or pass_number % ADMIN_PASS_INTERVAL == 0:
+                        fuzzer.admin_pass(random.Random(f"{seed}/{pass_number}/admin"))
+                    if pass_count >= options.passes if options.seconds is None else time.monotonic() - start_time >= options.seconds:
                         break
                 fuzzer.finish()
             finally:
                 cluster.check_nodes()
         except (Finding, OSError, RespError) as finding:
-            print("The last sessions:", *(session.transcript() for session in fuzzer.recent), sep="\n")
-            print(f"FINDING: {finding}\nTo reproduce: {sys.argv[0]} --seed {seed} --first-pass {number} --passes 1")
+            print("The last sessions:", *(session.transcript() for session in fuzzer.recent_sessions), sep="\n")
+            print(f"FINDING: {finding}\nTo reproduce: {sys.argv[0]} --seed {seed} --first-pass {pass_number} --passes 1")
             return 1
-    return report(fuzzer, pass_count, time.monotonic() - started)
+    return report(fuzzer, pass_count, time.monotonic() - start_time)
 
 
 def report(fuzzer, passes, seconds):
     """Prints which commands were never sent or never succeeded, and a summary. Returns the exit status."""
     names = [spec.name for spec in fuzzer.specs]
-    unsent = [f"{name} ({mode})" for name in names for mode in MODES if not fuzzer.sent[name, mode]]
+    unsent_commands = [f"{name} ({mode})" for name in names for mode in MODES if not fuzzer.send_counts[name, mode]]
     # Ignore container commands such as CONFIG, which always fail without a subcommand.
-    names = [name for name in names if not any(other.startswith(f"{name}|") for other in names)]
-    never_succeeded = [name for name in names if name not in fuzzer.succeeded]
+    names = [name for name in names if not any(other_name.startswith(f"{name}|") for other_name in names)]
+    never_succeeded = [name for name in names if name not in fuzzer.succeeded_commands]
     print(f"commands that never succeeded: {' '.join(never_succeeded)}")
-    if unsent:
-        print(f"FAILED: these commands were never sent in the mode shown: {', '.join(unsent)}")
+    if unsent_commands:
+        print(f"FAILED: these commands were never sent in the mode shown: {', '.join(unsent_commands)}")
     print(
-        f"{fuzzer.sent.total():,} commands in {passes} passes, {seconds:.0f} s: no fault found; "
+        f"{fuzzer.send_counts.total():,} commands in {passes} passes, {seconds:.0f} s: no fault found; "
         f"{len(names) - len(never_succeeded)} of {len(names)} commands succeeded at least once; "
-        f"peak memory of a node {fuzzer.cluster.rss_peak >> 20} MiB"
+        f"peak memory of a node {fuzzer.cluster.peak_rss_bytes >> 20} MiB"
     )
-    return 1 if unsent else 0
+    return 1 if unsent_commands else 0
 
 
 if __name__ == "__main__":

@@ -20,14 +20,14 @@ from harness.resp import Resp, RespError, wait_until  # noqa: E402
 from harness.servers import READY_SECONDS, GyreCluster, Process, free_ports  # noqa: E402
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
-FLAGS = ["--workers", "1", "--http-port", "0", "--write-consistency", "all", "--quorum-mode", "strict"]
+COMMON_FLAGS = ["--workers", "1", "--http-port", "0", "--write-consistency", "all", "--quorum-mode", "strict"]
 
 
 def main():
     """Runs the selected tests."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
-    default = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
-    parser.add_argument("--binary", default=default, help="gyre binary to start (default: %(default)s)")
+    default_binary = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
+    parser.add_argument("--binary", default=default_binary, help="gyre binary to start (default: %(default)s)")
     parser.add_argument("--only", default="", help="run only the tests whose names contain this text")
     options = parser.parse_args()
     for test in (cluster_secret_rotation, password_rotation, ca_rotation, peer_port_rejects_client_certificates):
@@ -38,16 +38,18 @@ def main():
 
 
 def cluster_secret_rotation(binary, directory):
-    """Replaces the cluster secret in three rolling restarts. The nodes must reconnect after each restart. At
-    the end, they must reject a node that has only the old secret.
+    """Replaces the cluster secret in three rolling restarts. The nodes must reconnect after each restart. The
+    first rolling restart adds the new secret as the secondary secret, which a node accepts in addition to
+    its main secret. The second swaps the two secrets, and the third removes the old secret. At the end, the
+    nodes must reject a node that has only the old secret.
     """
-    with GyreCluster(binary, 2, [*FLAGS, "--cluster-secret", "old"]) as cluster:
-        for secret, *secondary in (["old", "--cluster-secret-secondary", "new"], ["new", "--cluster-secret-secondary", "old"], ["new"]):
-            cluster.extra_flags = [*FLAGS, "--cluster-secret", secret, *secondary]
+    with GyreCluster(binary, 2, [*COMMON_FLAGS, "--cluster-secret", "old"]) as cluster:
+        for secret, *secondary_secret_flags in (["old", "--cluster-secret-secondary", "new"], ["new", "--cluster-secret-secondary", "old"], ["new"]):
+            cluster.extra_flags = [*COMMON_FLAGS, "--cluster-secret", secret, *secondary_secret_flags]
             restart(cluster, 0)
             restart(cluster, 1)
         port, peer_port = map(str, free_ports(2))
-        command = [binary, "server", "--dir", f"{directory}/node", "--bind", "127.0.0.1", "--port", port, *FLAGS]
+        command = [binary, "server", "--dir", f"{directory}/node", "--bind", "127.0.0.1", "--port", port, *COMMON_FLAGS]
         command += ["--peer-port", peer_port, "--seeds", f"127.0.0.1:{cluster.peer_ports[0]}", "--cluster-secret", "old"]
         outdated_node = Process(command, f"{directory}/log")
         try:
@@ -58,11 +60,11 @@ def cluster_secret_rotation(binary, directory):
 
 def password_rotation(binary, _):
     """Changes `requirepass`, with a period in which both passwords are valid."""
-    with GyreCluster(binary, 2, FLAGS) as cluster, Resp(cluster.addresses[0]) as one, Resp(cluster.addresses[1]) as two:
+    with GyreCluster(binary, 2, COMMON_FLAGS) as cluster, Resp(cluster.addresses[0]) as first_node, Resp(cluster.addresses[1]) as second_node:
         wait_connected(cluster)
 
         def set_password(password):
-            for node in (one, two):
+            for node in (first_node, second_node):
                 node.call("CONFIG", "SET", "requirepass", password)
 
         def valid_passwords():
@@ -71,45 +73,45 @@ def password_rotation(binary, _):
 
         set_password("old")
         assert valid_passwords() == [["old"]] * 2
-        one.call("ACL", "SETUSER", "default", ">new")
+        first_node.call("ACL", "SETUSER", "default", ">new")
         assert valid_passwords() == [["old", "new"]] * 2
         set_password("new")
-        one.call("ACL", "SETUSER", "default", "<new")
+        first_node.call("ACL", "SETUSER", "default", "<new")
         assert valid_passwords() == [["new"]] * 2
-        assert two.call("SET", "k", "v") == "OK", "an authenticated connection stays authenticated"
+        assert second_node.call("SET", "k", "v") == "OK", "a connection must stay authenticated when the password changes"
 
 
 def ca_rotation(binary, directory):
     """Replaces the CA and the certificates of two nodes. Node 0 must reload its certificates without a
     restart. Node 1 is restarted, so that the nodes have to open new connections with the new certificates.
     """
-    old, new = CertificateAuthority(directory, "old"), CertificateAuthority(directory, "new")
-    trusted = Path(directory, "trusted")
-    trusted.write_text(Path(old.ca).read_text())
-    flags = [*FLAGS, "--tls-cluster", "yes", "--tls-ca-cert-file", str(trusted)]
-    with GyreCluster(binary, 2, flags + old.flags()) as cluster:
-        port = cluster.peer_ports[0]
-        assert accepts_peer(port, old) and not accepts_peer(port, new)
-        trusted.write_text(Path(old.ca).read_text() + Path(new.ca).read_text())
-        wait_until("both CAs are trusted", lambda: accepts_peer(port, new) and accepts_peer(port, old), READY_SECONDS)
-        cluster.extra_flags = flags + new.flags()
+    old_authority, new_authority = CertificateAuthority(directory, "old"), CertificateAuthority(directory, "new")
+    trusted_cas_file = Path(directory, "trusted")
+    trusted_cas_file.write_text(Path(old_authority.ca).read_text())
+    flags = [*COMMON_FLAGS, "--tls-cluster", "yes", "--tls-ca-cert-file", str(trusted_cas_file)]
+    with GyreCluster(binary, 2, flags + old_authority.flags()) as cluster:
+        peer_port = cluster.peer_ports[0]
+        assert accepts_peer(peer_port, old_authority) and not accepts_peer(peer_port, new_authority)
+        trusted_cas_file.write_text(Path(old_authority.ca).read_text() + Path(new_authority.ca).read_text())
+        wait_until("both CAs are trusted", lambda: accepts_peer(peer_port, new_authority) and accepts_peer(peer_port, old_authority), READY_SECONDS)
+        cluster.extra_flags = flags + new_authority.flags()
         restart(cluster, 1)
-        renewed = ["tls-cert-file", new.cert, "tls-key-file", new.key, "tls-ca-cert-file", new.ca]
-        assert replies_ok(cluster.addresses[0], "CONFIG", "SET", *renewed)
-        trusted.write_text(Path(new.ca).read_text())
+        new_tls_settings = ["tls-cert-file", new_authority.cert, "tls-key-file", new_authority.key, "tls-ca-cert-file", new_authority.ca]
+        assert replies_ok(cluster.addresses[0], "CONFIG", "SET", *new_tls_settings)
+        trusted_cas_file.write_text(Path(new_authority.ca).read_text())
         restart(cluster, 1)
-        assert not accepts_peer(port, old)
+        assert not accepts_peer(peer_port, old_authority)
 
 
 def peer_port_rejects_client_certificates(binary, directory):
     """If nodes and clients have separate CAs, the peer port accepts only certificates from the nodes' CA.
     There is no cluster secret, so the certificate is a peer's only proof of identity.
     """
-    nodes, clients = CertificateAuthority(directory, "nodes"), CertificateAuthority(directory, "clients")
-    flags = ["--tls-cluster", "yes", "--tls-cluster-ca-cert-file", nodes.ca, "--tls-ca-cert-file", clients.ca]
-    with GyreCluster(binary, 2, FLAGS + flags + nodes.flags()) as cluster:
+    node_authority, client_authority = CertificateAuthority(directory, "nodes"), CertificateAuthority(directory, "clients")
+    flags = ["--tls-cluster", "yes", "--tls-cluster-ca-cert-file", node_authority.ca, "--tls-ca-cert-file", client_authority.ca]
+    with GyreCluster(binary, 2, COMMON_FLAGS + flags + node_authority.flags()) as cluster:
         wait_connected(cluster)
-        assert accepts_peer(cluster.peer_ports[0], nodes) and not accepts_peer(cluster.peer_ports[0], clients)
+        assert accepts_peer(cluster.peer_ports[0], node_authority) and not accepts_peer(cluster.peer_ports[0], client_authority)
 
 
 def restart(cluster, index):
@@ -133,8 +135,8 @@ def replies_ok(address, *command):
         return False
 
 
-def accepts_peer(port, authority):
-    """Whether the node that listens for peers on `port` accepts the certificate that `authority` has signed.
+def accepts_peer(peer_port, authority):
+    """Whether the node that listens on `peer_port` accepts the certificate that `authority` has signed.
 
     Connects with that certificate, sends HELLO (the first message of the handshake between two nodes), and
     checks that the node replies.
@@ -143,9 +145,9 @@ def accepts_peer(port, authority):
     # cluster name (0). Arbitrary bytes fill the remaining fields, such as the sender's IDs and the nonce.
     hello = struct.pack("<HHH", 1, 1, 0) + b"\1" * 90
     try:
-        with authority.context().wrap_socket(socket.create_connection(("127.0.0.1", port), READY_SECONDS)) as link:
-            link.sendall(b"GYRE\n" + struct.pack("<BH", 1, len(hello)) + hello)
-            return link.recv(4) == b"GYRE"
+        with authority.context().wrap_socket(socket.create_connection(("127.0.0.1", peer_port), READY_SECONDS)) as connection:
+            connection.sendall(b"GYRE\n" + struct.pack("<BH", 1, len(hello)) + hello)
+            return connection.recv(4) == b"GYRE"
     except OSError:
         return False
 

@@ -20,26 +20,26 @@ from harness.resp import wait_until  # noqa: E402
 from harness.servers import Process, free_base_port  # noqa: E402
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
-READY_SECONDS = 60.0
+READY_TIMEOUT_SECONDS = 60.0
 
 
 def main():
     """Starts the cluster and tests each client."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
-    default = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
-    parser.add_argument("--binary", default=default, help="gyre binary to start (default: %(default)s)")
+    default_binary = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
+    parser.add_argument("--binary", default=default_binary, help="gyre binary to start (default: %(default)s)")
     binary = os.path.abspath(parser.parse_args().binary)
     with tempfile.TemporaryDirectory() as directory:
         port = free_base_port(3)
-        log = os.path.join(directory, "log")
-        cluster = Process([binary, "dev", "--tls", "--port", str(port), "--dir", directory, "--", "--workers", "1"], log)
+        log_path = os.path.join(directory, "log")
+        cluster = Process([binary, "dev", "--tls", "--port", str(port), "--dir", directory, "--", "--workers", "1"], log_path)
         try:
-            wait_until("the cluster is ready", lambda: is_ready(cluster), READY_SECONDS)
-            files = [os.path.join(directory, "tls", name) for name in ("ca.crt", "gyre.crt", "gyre.key")]
-            check_redis_tools(port, *files)
-            check_gyre_cli(binary, port, files[0])
+            wait_until("the cluster is ready", lambda: is_ready(cluster), READY_TIMEOUT_SECONDS)
+            tls_files = [os.path.join(directory, "tls", name) for name in ("ca.crt", "gyre.crt", "gyre.key")]
+            check_redis_tools(port, *tls_files)
+            check_gyre_cli(binary, port, tls_files[0])
             script = os.path.join(packages.COMPAT_DIR, "clients", "tls_redis_py.py")
-            expect("redis-py works", [packages.python(), "-B", script, str(port), *files], "all checks passed")
+            expect_output("redis-py works", [packages.python(), "-B", script, str(port), *tls_files], "all checks passed")
         finally:
             cluster.stop()
     return 0
@@ -52,30 +52,30 @@ def is_ready(cluster):
     return "redis-cli --tls" in cluster.log_tail()
 
 
-def check_redis_tools(port, ca, certificate, key):
+def check_redis_tools(port, ca_file, certificate_file, key_file):
     """Tests redis-cli and redis-benchmark, with valid and invalid TLS options."""
-    tls_flags = ["--tls", "--cacert", ca]
-    expect("redis-cli writes a key", ["redis-cli", *tls_flags, "-p", str(port), "set", "k", "v"], "OK")
-    with_certificate = ["redis-cli", *tls_flags, "--cert", certificate, "--key", key, "-p", str(port + 1), "get", "k"]
-    expect("a client with a certificate reads the key from another node", with_certificate, "v")
-    expect("a cluster client reads the key", ["redis-cli", "-c", *tls_flags, "-p", str(port + 2), "get", "k"], "v")
-    without_ca = ["redis-cli", "--tls", "-p", str(port), "ping"]
-    expect("a client that does not trust the CA fails to connect", without_ca, "certificate verify failed")
-    expect("a client without TLS is rejected", ["redis-cli", "-p", str(port), "get", "k"], "Error")
-    benchmark = ["redis-benchmark", *tls_flags, "-p", str(port), "-t", "set,get", "-n", "20000", "-r", "1000", "-P", "16", "-q"]
-    expect("redis-benchmark runs", benchmark, "GET: ")
+    tls_flags = ["--tls", "--cacert", ca_file]
+    expect_output("redis-cli writes a key", ["redis-cli", *tls_flags, "-p", str(port), "set", "k", "v"], "OK")
+    command_with_certificate = ["redis-cli", *tls_flags, "--cert", certificate_file, "--key", key_file, "-p", str(port + 1), "get", "k"]
+    expect_output("a client with a certificate reads the key from another node", command_with_certificate, "v")
+    expect_output("a cluster client reads the key", ["redis-cli", "-c", *tls_flags, "-p", str(port + 2), "get", "k"], "v")
+    command_without_ca = ["redis-cli", "--tls", "-p", str(port), "ping"]
+    expect_output("a client that does not trust the CA fails to connect", command_without_ca, "certificate verify failed")
+    expect_output("a client without TLS is rejected", ["redis-cli", "-p", str(port), "get", "k"], "Error")
+    benchmark_command = ["redis-benchmark", *tls_flags, "-p", str(port), "-t", "set,get", "-n", "20000", "-r", "1000", "-P", "16", "-q"]
+    expect_output("redis-benchmark runs", benchmark_command, "GET: ")
 
 
-def check_gyre_cli(binary, port, ca):
+def check_gyre_cli(binary, port, ca_file):
     """Tests that `gyre status`, `gyre ring` and `gyre hot` can connect over TLS."""
     for command in ("status", "ring", "hot"):
-        output = expect(f"gyre {command} works", [binary, command, "--tls", "--cacert", ca, "--port", str(port)], "")
-        # `gyre status` starts the line of a node with `UN` if that node is up and in its normal state.
+        output = expect_output(f"gyre {command} works", [binary, command, "--tls", "--cacert", ca_file, "--port", str(port)], "")
+        # `gyre status` starts the line of a node with `UN` if that node is Up and its state is Normal.
         if command == "status" and output.count("UN ") != 3:
             sys.exit(f"three nodes should be up:\n{output}")
 
 
-def expect(description, command, expected):
+def expect_output(description, command, expected):
     """Runs `command` and returns its output, which must contain `expected`. If `expected` is empty, the
     command must exit with status 0 instead.
     """

@@ -24,8 +24,8 @@ from harness.resp import split_address, wait_until  # noqa: E402
 from harness.servers import GyreCluster, is_cluster_ready  # noqa: E402
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
-CLI_SECONDS = 20
-DETECTION_SECONDS = 15
+CLI_TIMEOUT_SECONDS = 20
+DETECTION_TIMEOUT_SECONDS = 15
 """How long the nodes may take to notice that a peer has been killed or restarted."""
 KEY_COUNT = 50
 TTL_SECONDS = 10
@@ -34,59 +34,61 @@ TTL_SECONDS = 10
 def main():
     """Runs the tour, prints a line for each step, and returns the exit status."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
-    default = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
-    parser.add_argument("--binary", default=default, help="gyre binary (default: %(default)s)")
+    default_binary = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
+    parser.add_argument("--binary", default=default_binary, help="gyre binary (default: %(default)s)")
     binary = parser.parse_args().binary
     if not os.access(binary, os.X_OK):
         sys.exit(f"no gyre binary at {binary}: build it, or specify one with --binary")
-    started = time.monotonic()
+    start_time = time.monotonic()
     with GyreCluster(binary) as cluster:
         addresses = cluster.addresses
         print(f"three nodes: {' '.join(addresses)}")
         try:
-            tour(cluster, addresses)
+            run_tour(cluster, addresses)
         except (CheckFailed, TimeoutError) as error:
             print(f"✗ {error}\n{cluster.logs()}")
             return 1
-    print(f"tour passed in {time.monotonic() - started:.0f} s")
+    print(f"tour passed in {time.monotonic() - start_time:.0f} s")
     return 0
 
 
-def tour(cluster, addresses):
+def run_tour(cluster, addresses):
     """Runs all steps in order."""
     check_all_nodes_up(addresses)
-    expires = time.monotonic() + TTL_SECONDS
-    expect(addresses[0], "OK", "set", "expiring", "v", "ex", str(TTL_SECONDS))
-    write(addresses[0], "healthy")
+    expiry_time = time.monotonic() + TTL_SECONDS
+    expect_reply(addresses[0], "OK", "set", "expiring", "v", "ex", str(TTL_SECONDS))
+    write_keys(addresses[0], "healthy")
     check_one_node_killed(cluster, addresses)
     check_two_nodes_killed(cluster, addresses)
     check_restarts(cluster, addresses)
-    check_expiry(addresses, expires)
+    check_expiry(addresses, expiry_time)
 
 
 def check_all_nodes_up(addresses):
-    """Runs SET, GET and DEL on one key, each through a different node."""
+    """Runs SET, GET and DEL on one key, each through a different node. Also checks that a TTL set through
+    one node is visible through another.
+    """
     for i, address in enumerate(addresses):
-        second, third = addresses[(i + 1) % 3], addresses[(i + 2) % 3]
-        expect(address, "OK", "set", f"k{i}", f"value {i}")
-        expect(second, f"value {i}", "get", f"k{i}")
-        expect(third, "1", "del", f"k{i}")
-        expect(address, "", "get", f"k{i}")
-        expect(address, "OK", "set", f"timed{i}", "v", "ex", "100")
-        ttl = int(cli(second, "ttl", f"timed{i}"))
-        check(97 <= ttl <= 100, f"the TTL on another node is {ttl}")
-    print_passed("set, get, del and `set k v ex` work on all three nodes, and each node reads the others' writes")
+        second_address, third_address = addresses[(i + 1) % 3], addresses[(i + 2) % 3]
+        expect_reply(address, "OK", "set", f"k{i}", f"value {i}")
+        expect_reply(second_address, f"value {i}", "get", f"k{i}")
+        expect_reply(third_address, "1", "del", f"k{i}")
+        expect_reply(address, "", "get", f"k{i}")
+        expect_reply(address, "OK", "set", f"timed{i}", "v", "ex", "100")
+        ttl = int(cli(second_address, "ttl", f"timed{i}"))
+        check(97 <= ttl <= 100, f"the TTL on another node is {ttl} s, expected 97 to 100 s")
+    print_passed("SET, GET, DEL and SET with EX work on all three nodes, and each node reads the others' writes")
 
 
 def check_one_node_killed(cluster, addresses):
     """Kills one node, and checks that QUORUM requests succeed, even immediately after the kill."""
     cluster.kill(2)
     for address in addresses[:2]:
-        read(address, "healthy")
-    write(addresses[0], "degraded")
-    read(addresses[1], "degraded")
-    expect(addresses[1], "1", "incr", "counter")
-    expect(addresses[0], "2", "incr", "counter")
+        verify_keys(address, "healthy")
+    write_keys(addresses[0], "degraded")
+    verify_keys(addresses[1], "degraded")
+    expect_reply(addresses[1], "1", "incr", "counter")
+    expect_reply(addresses[0], "2", "incr", "counter")
     print_passed("one node killed: every read and write at QUORUM still succeeds")
 
 
@@ -96,16 +98,16 @@ def check_two_nodes_killed(cluster, addresses):
     """
     cluster.kill(1)
     wait_until(
-        "a write at QUORUM fails with UNAVAILABLE", lambda: is_unavailable(addresses[0]), DETECTION_SECONDS
+        "a write at QUORUM fails with UNAVAILABLE", lambda: is_unavailable(addresses[0]), DETECTION_TIMEOUT_SECONDS
     )
     reply = cli(addresses[0], "get", "healthy:0")
     check(reply.startswith("UNAVAILABLE") and "needed 2" in reply, f"a read at QUORUM returned {reply!r}")
     print_passed(f"two nodes killed: a read at QUORUM returned `{reply.strip()}`")
     commands = ["CONSISTENCY ONE"] + [f"GET degraded:{i}" for i in range(KEY_COUNT)] + ["SET alone v", "GET alone"]
-    found = cli_batch(addresses[0], commands)
+    replies = cli_batch(addresses[0], commands)
     check(
-        found == ["OK", *(f"degraded {i}" for i in range(KEY_COUNT)), "OK", "v"],
-        f"the requests at ONE returned {found[:5]}…",
+        replies == ["OK", *(f"degraded {i}" for i in range(KEY_COUNT)), "OK", "v"],
+        f"the requests at ONE returned {replies[:5]}…",
     )
     print_passed(
         "two nodes killed: reads and writes at ONE still succeed for the keys that the remaining node stores"
@@ -125,11 +127,11 @@ def check_restarts(cluster, addresses):
     cluster.start(2)
     wait_serving(cluster, addresses)
     for address in addresses:
-        read(address, "healthy")
-        read(address, "degraded")
-        expect(address, "2", "get", "counter")
-    write(addresses[2], "healed")
-    read(addresses[0], "healed")
+        verify_keys(address, "healthy")
+        verify_keys(address, "degraded")
+        expect_reply(address, "2", "get", "counter")
+    write_keys(addresses[2], "healed")
+    verify_keys(addresses[0], "healed")
     for index in range(3):
         cluster.processes[index].stop()
     print_passed("nodes restarted: every node returns all data")
@@ -137,20 +139,20 @@ def check_restarts(cluster, addresses):
         cluster.start(index)
     wait_serving(cluster, addresses)
     for address in addresses:
-        read(address, "healthy")
-        read(address, "degraded")
-        read(address, "healed")
+        verify_keys(address, "healthy")
+        verify_keys(address, "degraded")
+        verify_keys(address, "healed")
     check(all(is_cluster_ready(address, 3) for address in addresses), "not every node reports a healthy cluster of three")
     print_passed("all nodes stopped with SIGTERM and restarted: no data was lost")
 
 
 def wait_serving(cluster, addresses):
-    """Waits until the cluster is ready, and every worker of every node is connected to enough replicas for
-    QUORUM.
+    """Waits until the cluster is ready, and every worker thread of every node is connected to enough replicas
+    for QUORUM.
     """
     cluster.wait_ready()
     for address in addresses:
-        wait_until(f"{address} serves reads at QUORUM", lambda p=address: serves_quorum(p), DETECTION_SECONDS)
+        wait_until(f"{address} serves reads at QUORUM", lambda a=address: serves_quorum(a), DETECTION_TIMEOUT_SECONDS)
 
 
 def serves_quorum(address):
@@ -160,11 +162,11 @@ def serves_quorum(address):
     return all(cli(address, "get", "none") == "" for _ in range(2 * os.cpu_count()))
 
 
-def check_expiry(addresses, expires):
-    """Waits until the time `expires`, and checks that the key `expiring` has then expired on every node."""
-    time.sleep(max(0.0, expires - time.monotonic()) + 0.1)
+def check_expiry(addresses, expiry_time):
+    """Waits until `expiry_time`, and checks that the key named `expiring` has expired on every node."""
+    time.sleep(max(0.0, expiry_time - time.monotonic()) + 0.1)
     for address in addresses:
-        expect(address, "0", "exists", "expiring")
+        expect_reply(address, "0", "exists", "expiring")
     print_passed(
         f"the key set with `ex {TTL_SECONDS}` has expired on every node, although the nodes were restarted"
     )
@@ -174,19 +176,19 @@ class CheckFailed(Exception):
     """A check of the tour has failed."""
 
 
-def write(address, name):
-    """Writes the keys `name:0`, `name:1`, … through one connection."""
-    replies = cli_batch(address, [f'SET {name}:{i} "{name} {i}"' for i in range(KEY_COUNT)])
-    check(replies == ["OK"] * KEY_COUNT, f"SET {name}:… on {address} returned {replies[:3]}…")
+def write_keys(address, prefix):
+    """Writes the keys `<prefix>:0`, `<prefix>:1`, … through one connection."""
+    replies = cli_batch(address, [f'SET {prefix}:{i} "{prefix} {i}"' for i in range(KEY_COUNT)])
+    check(replies == ["OK"] * KEY_COUNT, f"SET {prefix}:… on {address} returned {replies[:3]}…")
 
 
-def read(address, name):
-    """Checks the values of the keys that `write` has written."""
-    replies = cli_batch(address, [f"GET {name}:{i}" for i in range(KEY_COUNT)])
-    check(replies == [f"{name} {i}" for i in range(KEY_COUNT)], f"GET {name}:… on {address} returned {replies[:3]}…")
+def verify_keys(address, prefix):
+    """Checks the values of the keys that `write_keys` has written."""
+    replies = cli_batch(address, [f"GET {prefix}:{i}" for i in range(KEY_COUNT)])
+    check(replies == [f"{prefix} {i}" for i in range(KEY_COUNT)], f"GET {prefix}:… on {address} returned {replies[:3]}…")
 
 
-def expect(address, expected, *command):
+def expect_reply(address, expected, *command):
     """Runs a command, and fails unless its reply is `expected`."""
     reply = cli(address, *command)
     check(reply == expected, f"`{' '.join(command)}` on {address}: expected {expected!r}, got {reply!r}")
@@ -206,7 +208,7 @@ def run_cli(address, command, stdin):
     host, port = split_address(address)
     result = subprocess.run(
         ["redis-cli", "-h", host, "-p", str(port), *command],
-        input=stdin, capture_output=True, text=True, timeout=CLI_SECONDS, check=False,
+        input=stdin, capture_output=True, text=True, timeout=CLI_TIMEOUT_SECONDS, check=False,
     )  # fmt: skip
     check(not result.stderr.startswith("Could not connect"), f"{address}: {result.stderr.strip()}")
     return result.stdout

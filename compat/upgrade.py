@@ -21,18 +21,18 @@ from harness.resp import Resp, RespError, wait_until  # noqa: E402
 from harness.servers import GyreCluster  # noqa: E402
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
-WAIT_SECONDS = 60
-PAUSE_SECONDS = 0.02
-ROUNDS = 50
-"""In one *round*, a `Writer` writes a number to keys of all types. A node counts as serving requests once its
-`Writer` has completed this many consecutive rounds without an error.
+TIMEOUT_SECONDS = 60
+ROUND_INTERVAL_SECONDS = 0.02
+SUCCESSFUL_ROUNDS_MIN = 50
+"""In one *round*, a `Writer` writes one number to a key of each data type. The test considers a node to be
+serving requests once that node's `Writer` has completed this many consecutive rounds without an error.
 """
 SCRIPT = "return redis.call('SADD', KEYS[1], ARGV[1])"
-SHA = hashlib.sha1(SCRIPT.encode()).hexdigest()
+SCRIPT_SHA = hashlib.sha1(SCRIPT.encode()).hexdigest()
 LIBRARY = "#!lua name=kept\nredis.register_function('seven', function() return 7 end)"
 # The test data. Each entry is a pair: the commands that write the data before the upgrade, and the commands
 # that read it back before and after the upgrade.
-DATA = [
+TEST_DATA = [
     ("SET string text", "GET string"),
     ("SET expiring text EX 86400", "PEXPIRETIME expiring"),
     ("SET deleted text; DEL deleted", "EXISTS deleted"),
@@ -52,84 +52,86 @@ DATA = [
 
 
 class Writer(threading.Thread):
-    """Writes the numbers 0, 1, 2, … to keys of all types through one node, and reconnects whenever the node
-    restarts.
+    """Writes the numbers 0, 1, 2, … through one node, each number to a key of each data type. Reconnects
+    whenever the node restarts.
     """
 
     def __init__(self, address):
         super().__init__(daemon=True)
-        self.address, self.key, self.stopped = address, f"load:{address}", threading.Event()
-        self.attempted, self.acked, self.consecutive, self.error = 0, [], 0, None
+        self.address, self.key_prefix, self.stop_event = address, f"load:{address}", threading.Event()
+        self.attempted_count, self.acked_numbers, self.consecutive_successes, self.last_error = 0, [], 0, None
 
     def run(self):
-        """Writes until `stopped` is set. A round that fails is not retried, because some of its writes may
+        """Writes until `stop_event` is set. A round that fails is not retried, because some of its writes may
         have been applied.
         """
-        while not self.stopped.wait(PAUSE_SECONDS):
+        while not self.stop_event.wait(ROUND_INTERVAL_SECONDS):
             try:
-                with Resp(self.address, WAIT_SECONDS) as node:
+                with Resp(self.address, TIMEOUT_SECONDS) as node:
                     node.call("AUTH", "app", "secret")
-                    while not self.stopped.wait(PAUSE_SECONDS):
-                        self._round(node, self.key, self.attempted)
+                    while not self.stop_event.wait(ROUND_INTERVAL_SECONDS):
+                        self._write_round(node, self.key_prefix, self.attempted_count)
             except (OSError, RespError) as error:
-                self.consecutive, self.error = 0, error
+                self.consecutive_successes, self.last_error = 0, error
 
-    def _round(self, node, key, number):
-        self.attempted += 1
-        call_all(node, f"SET {key}:{number} {number}; INCR {key}:count; RPUSH {key}:list {number}")
-        call_all(node, f"XADD {key}:stream * n {number}; EVALSHA {SHA} 1 {key}:set {number}")
-        call_all(node, f"MULTI; HSET {key}:hash {number} 1; ZADD {key}:zset 1 {number}; EXEC")
-        self.acked.append(number)
-        self.consecutive += 1
+    def _write_round(self, node, key_prefix, number):
+        self.attempted_count += 1
+        call_all(node, f"SET {key_prefix}:{number} {number}; INCR {key_prefix}:count; RPUSH {key_prefix}:list {number}")
+        call_all(node, f"XADD {key_prefix}:stream * n {number}; EVALSHA {SCRIPT_SHA} 1 {key_prefix}:set {number}")
+        call_all(node, f"MULTI; HSET {key_prefix}:hash {number} 1; ZADD {key_prefix}:zset 1 {number}; EXEC")
+        self.acked_numbers.append(number)
+        self.consecutive_successes += 1
 
     def check(self, node):
         """Asserts that `node` returns every write acknowledged so far, and that no write took effect twice.
         """
-        key, acked = self.key, set(self.acked)
+        key_prefix, acked_numbers = self.key_prefix, set(self.acked_numbers)
         values_by_type = {
-            "strings": filter(None, node.call("MGET", *(f"{key}:{number}" for number in acked))),
-            "list": node.call("LRANGE", f"{key}:list", 0, -1),
-            "stream": [fields[1] for _, fields in node.call("XRANGE", f"{key}:stream", "-", "+")],
-            "set": node.call("SMEMBERS", f"{key}:set"),
-            "hash": node.call("HKEYS", f"{key}:hash"),
-            "zset": node.call("ZRANGE", f"{key}:zset", 0, -1),
+            "strings": filter(None, node.call("MGET", *(f"{key_prefix}:{number}" for number in acked_numbers))),
+            "list": node.call("LRANGE", f"{key_prefix}:list", 0, -1),
+            "stream": [fields[1] for _, fields in node.call("XRANGE", f"{key_prefix}:stream", "-", "+")],
+            "set": node.call("SMEMBERS", f"{key_prefix}:set"),
+            "hash": node.call("HKEYS", f"{key_prefix}:hash"),
+            "zset": node.call("ZRANGE", f"{key_prefix}:zset", 0, -1),
         }
         for kind, values in values_by_type.items():
             numbers = list(map(int, values))
-            assert not (lost := acked.difference(numbers)), f"{key}:{kind} has lost {sorted(lost)[:10]}"
-            assert len(numbers) == len(set(numbers)), f"{key}:{kind} has duplicates"
-        count = int(node.call("GET", f"{key}:count") or 0)
-        assert len(acked) <= count <= self.attempted, f"{key}:count is {count}, expected {len(acked)} to {self.attempted}"
+            assert not (lost := acked_numbers.difference(numbers)), f"{key_prefix}:{kind} has lost {sorted(lost)[:10]}"
+            assert len(numbers) == len(set(numbers)), f"{key_prefix}:{kind} has duplicates"
+        count = int(node.call("GET", f"{key_prefix}:count") or 0)
+        low, high = len(acked_numbers), self.attempted_count
+        assert low <= count <= high, f"{key_prefix}:count is {count}, expected {low} to {high}"
 
 
 def main():
     """Runs the upgrade and all checks."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
-    default = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
+    default_binary = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
     parser.add_argument("--old", required=True, help="gyre binary to upgrade from")
-    parser.add_argument("--binary", default=default, help="gyre binary to upgrade to (default: %(default)s)")
+    parser.add_argument("--binary", default=default_binary, help="gyre binary to upgrade to (default: %(default)s)")
     options = parser.parse_args()
     with GyreCluster(options.old) as cluster:
-        data, backups = populate(cluster.addresses[0]), os.path.join(cluster.directory, "backups")
-        run_gyre(cluster, 0, "backup", backups).check_returncode()
+        expected_replies, backup_dir = populate(cluster.addresses[0]), os.path.join(cluster.directory, "backups")
+        run_gyre(cluster, 0, "backup", backup_dir).check_returncode()
         cluster.binary = os.path.abspath(options.binary)
         with running_writers(cluster) as writers:
             wait_serving(writers)
             for index in range(len(writers)):
                 upgrade_node(cluster, index, writers)
-                check(cluster, data, writers)
-                acked, attempted = sum(len(writer.acked) for writer in writers), sum(writer.attempted for writer in writers)
+                check_all_nodes(cluster, expected_replies, writers)
+                acked_count = sum(len(writer.acked_numbers) for writer in writers)
+                attempted_count = sum(writer.attempted_count for writer in writers)
                 print(
-                    f"{index + 1} of 3 nodes upgraded: {acked} of {attempted} rounds of writes were "
+                    f"{index + 1} of 3 nodes upgraded: {acked_count} of {attempted_count} rounds of writes were "
                     "acknowledged, and no acknowledged write was lost",
                     flush=True,
                 )
-        print(f"the replicas of {repair_and_compare(cluster)} keys are equal", flush=True)
-        check(cluster, data, writers)
-        with GyreCluster(options.binary, nodes=1) as restored:
-            run_gyre(restored, 0, "restore", backups).check_returncode()
-            wait_for_user(restored)
-            check(restored, data, [])
+        print(f"the replicas agree on all {repair_and_compare(cluster)} keys", flush=True)
+        check_all_nodes(cluster, expected_replies, writers)
+        with GyreCluster(options.binary, nodes=1) as restored_cluster:
+            run_gyre(restored_cluster, 0, "restore", backup_dir).check_returncode()
+            wait_for_user(restored_cluster)
+            check_all_nodes(restored_cluster, expected_replies, [])
     print("the new binary restores a backup made by the old one: ok")
 
 
@@ -141,24 +143,24 @@ def call_all(node, commands):
 def run_gyre(cluster, index, *args):
     """Runs a `gyre` command against node `index`."""
     command = [cluster.binary, *args, "--port", str(cluster.ports[index])]
-    return subprocess.run(command, stdout=subprocess.DEVNULL, timeout=WAIT_SECONDS, check=False)
+    return subprocess.run(command, stdout=subprocess.DEVNULL, timeout=TIMEOUT_SECONDS, check=False)
 
 
 def populate(address):
     """Writes the test data, and returns the result of reading it back."""
-    with Resp(address, WAIT_SECONDS) as node:
-        for commands, _ in DATA:
+    with Resp(address, TIMEOUT_SECONDS) as node:
+        for commands, _ in TEST_DATA:
             call_all(node, commands)
         node.call("SCRIPT", "LOAD", SCRIPT)
         node.call("FUNCTION", "LOAD", LIBRARY)
         for value in ("tea", "milk"):
             node.call("VC.SET", "siblings", "", value)
-        return read(node)
+        return read_test_data(node)
 
 
-def read(node):
-    """Reads the test data from `node`. Returns the replies by command."""
-    reads = [commands for _, commands in DATA] + [f"SCRIPT EXISTS {SHA}", "FCALL seven 0"]
+def read_test_data(node):
+    """Reads the test data from `node`. Returns a dict that maps the read commands to their replies."""
+    reads = [commands for _, commands in TEST_DATA] + [f"SCRIPT EXISTS {SCRIPT_SHA}", "FCALL seven 0"]
     return {commands: call_all(node, commands) for commands in reads} | {"VC.GET": node.call("VC.GET", "siblings")[1]}
 
 
@@ -171,11 +173,11 @@ def running_writers(cluster):
     try:
         yield writers
     except Exception:
-        print(cluster.logs(), *(f"{writer.address}: last error: {writer.error}" for writer in writers), sep="\n")
+        print(cluster.logs(), *(f"{writer.address}: last error: {writer.last_error}" for writer in writers), sep="\n")
         raise
     finally:
         for writer in writers:
-            writer.stopped.set()
+            writer.stop_event.set()
             writer.join()
 
 
@@ -183,10 +185,11 @@ def upgrade_node(cluster, index, writers):
     """Stops node `index`, and restarts it with `cluster.binary`.
 
     The writers on the other two nodes must keep succeeding while the node is down. Every quorum then consists
-    of exactly those two nodes, so the test shows that they work together even if they run different binaries.
+    of exactly those two nodes, so the test shows that the two nodes work together even if they run different
+    binaries.
     """
     can_stop = lambda: run_gyre(cluster, index, "status", "--can-stop").returncode == 0  # noqa: E731
-    wait_until(f"node {index} can be stopped safely", can_stop, WAIT_SECONDS, interval_s=1)
+    wait_until(f"node {index} can be stopped safely", can_stop, TIMEOUT_SECONDS, interval_s=1)
     cluster.processes[index].stop()
     assert cluster.processes[index].child.returncode == 0, f"node {index} did not shut down cleanly"
     wait_serving(writers[:index] + writers[index + 1 :])
@@ -196,26 +199,26 @@ def upgrade_node(cluster, index, writers):
 
 
 def wait_serving(writers):
-    """Waits until each writer has completed `ROUNDS` more consecutive rounds."""
-    for writer, before in [(writer, len(writer.acked)) for writer in writers]:
-        is_serving = lambda w=writer, b=before: min(w.consecutive, len(w.acked) - b) >= ROUNDS  # noqa: E731
-        wait_until(f"{writer.address} serves requests", is_serving, WAIT_SECONDS)
+    """Waits until each writer has completed `SUCCESSFUL_ROUNDS_MIN` more consecutive rounds."""
+    for writer, acked_count_before in [(writer, len(writer.acked_numbers)) for writer in writers]:
+        is_serving = lambda w=writer, b=acked_count_before: min(w.consecutive_successes, len(w.acked_numbers) - b) >= SUCCESSFUL_ROUNDS_MIN  # noqa: E731
+        wait_until(f"{writer.address} serves requests", is_serving, TIMEOUT_SECONDS)
 
 
 def wait_for_user(cluster):
     """Waits until the ACL user `app` from the backup exists. A node may take up to a second to load a
     restored user.
     """
-    with Resp(cluster.addresses[0], WAIT_SECONDS) as node:
-        wait_until("the user is restored", lambda: b"app" in node.call("ACL", "USERS"), WAIT_SECONDS)
+    with Resp(cluster.addresses[0], TIMEOUT_SECONDS) as node:
+        wait_until("the user is restored", lambda: b"app" in node.call("ACL", "USERS"), TIMEOUT_SECONDS)
 
 
-def check(cluster, data, writers):
+def check_all_nodes(cluster, expected_replies, writers):
     """Asserts that every node returns the test data and all of the writers' acknowledged writes."""
     for address in cluster.addresses:
-        with Resp(address, WAIT_SECONDS) as node:
-            for commands, actual in read(node).items():
-                assert actual == data[commands], f"{address}: {commands}: {actual!s:.200}, expected {data[commands]!s:.200}"
+        with Resp(address, TIMEOUT_SECONDS) as node:
+            for commands, actual in read_test_data(node).items():
+                assert actual == expected_replies[commands], f"{address}: {commands}: {actual!s:.200}, expected {expected_replies[commands]!s:.200}"
             for writer in writers:
                 writer.check(node)
 
@@ -223,15 +226,15 @@ def check(cluster, data, writers):
 def repair_and_compare(cluster):
     """Runs a full repair, and waits until the replicas of every key agree. Returns the number of keys."""
     run_gyre(cluster, 0, "repair", "--all").check_returncode()
-    with Resp(cluster.addresses[0], WAIT_SECONDS) as node:
+    with Resp(cluster.addresses[0], TIMEOUT_SECONDS) as node:
 
-        def agree(key):
+        def replicas_agree(key):
             reply = node.call("GYRE", "REPLICAS", key)
             return dict(zip(reply[::2], reply[1::2]))[b"agree"] == 1
 
         keys = node.call("KEYS", "*")
         for key in keys:
-            wait_until(f"the replicas of {key} agree", lambda k=key: agree(k), WAIT_SECONDS)
+            wait_until(f"the replicas of {key} agree", lambda k=key: replicas_agree(k), TIMEOUT_SECONDS)
     return len(keys)
 
 

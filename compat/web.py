@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
-"""Tests a node's HTTP API with schemathesis, which generates valid and invalid requests from the node's OpenAPI document.
+"""Tests a node's HTTP API against the OpenAPI document that the node serves.
 
-Exits non-zero if a response does not match the document, or if the node's process ends during the test.
+The tool schemathesis generates valid and invalid requests from that document. The script exits with a
+non-zero status if a response does not match the document, or if the node exits during the test.
 """
 
 import argparse

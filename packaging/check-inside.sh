@@ -29,7 +29,7 @@ systemctl enable --now gyre
 gyre status
 [ "$(stat -c %U "/proc/$(unit_property MainPID)")" = gyre ]
 
-: Features that the systemd sandbox could break
+: Test the features that the systemd sandbox could break
 expect_reply OK set key value
 expect_reply 7 eval 'return 7' 0
 expect_reply OK config set timeout 77
@@ -40,7 +40,7 @@ gyre backup backups
 kill -9 "$(unit_property MainPID)"
 expect_reply value get key
 
-: Upgrade
+: Upgrade, which must not restart the running node
 pid_before=$(unit_property MainPID)
 dpkg -i gyre_*-2_*.deb
 [ "$(unit_property MainPID)" = "$pid_before" ]
@@ -73,14 +73,16 @@ GYRE_DIR=/data unshare --pid --fork --mount-proc --root image --setuid 65532 --s
 expect_reply OK set other value
 expect_reply 7 eval 'pcall(error) return 7' 0
 # The static binary must resolve host names even if nsswitch.conf lists an unknown lookup service, here
-# `elsewhere` (see names.c).
+# `elsewhere`. packaging/names.c makes that possible.
 echo '127.0.0.1 node' >image/etc/hosts
 echo 'hosts: elsewhere' >image/etc/nsswitch.conf
 chroot image gyre status --host node
 gyre restore backups
 expect_reply value get key
+# The node is the only child process of `unshare`. It must exit cleanly on SIGTERM.
 read -r node_pid <<<"$(cat "/proc/$!/task/$!/children")"
 kill -TERM "$node_pid"
 wait $!
 
+# This file tells check.sh that all tests have passed.
 touch passed

@@ -5,9 +5,9 @@
 set -euo pipefail
 [ $# = 3 ] && [ "$(id -u)" = 0 ] || { echo "usage, as root: $0 BINARY STATIC_BINARY CACHE_DIRECTORY" >&2; exit 2; }
 mkdir -p "$3"
-binary=$1 static=$2 cache=$(realpath "$3") here=$(dirname "$(realpath "$0")")
-work=$(mktemp -d)
-trap 'rm -rf --one-file-system "$work"' EXIT
+binary=$1 static_binary=$2 cache=$(realpath "$3") script_dir=$(dirname "$(realpath "$0")")
+work_dir=$(mktemp -d)
+trap 'rm -rf --one-file-system "$work_dir"' EXIT
 
 if ! hash debootstrap systemd-nspawn buildah 2>/dev/null; then
   apt-get update -qq
@@ -16,25 +16,25 @@ fi
 # Use the same Debian release as this machine, because the .deb depends on that release's shared libraries.
 release=$(. /etc/os-release && echo "$VERSION_CODENAME")
 if [ ! -d "$cache/$release" ]; then
-  debootstrap --variant=minbase --include=systemd-sysv,dbus,adduser,redis-tools,man-db "$release" "$work/new" >/dev/null
-  mv "$work/new" "$cache/$release"
+  debootstrap --variant=minbase --include=systemd-sysv,dbus,adduser,redis-tools,man-db "$release" "$work_dir/new" >/dev/null
+  mv "$work_dir/new" "$cache/$release"
 fi
 if [ ! -x "$cache/python/bin/kubernetes-validate" ]; then
   python3 -m venv "$cache/python"
   "$cache/python/bin/pip" install -q kubernetes-validate==1.37.0
 fi
-"$cache/python/bin/kubernetes-validate" --strict "$here/kubernetes.yaml"
+"$cache/python/bin/kubernetes-validate" --strict "$script_dir/kubernetes.yaml"
 
-cp -a "$cache/$release" "$work/root"
-check=$work/root/check
+cp -a "$cache/$release" "$work_dir/root"
+check_dir=$work_dir/root/check
 # Build two Debian revisions, so that the test can upgrade from the first to the second.
-"$here/build.sh" "$binary" "$static" "$check" 1 >/dev/null
-"$here/build.sh" "$binary" "$static" "$check" 2 >/dev/null
-buildah --root "$work/images" --runroot "$work/run" --storage-driver vfs \
-  build --quiet --format docker --isolation chroot --output "type=tar,dest=$check/image.tar" "$check/container"
-cp "$here/check-inside.sh" "$check"
+"$script_dir/build.sh" "$binary" "$static_binary" "$check_dir" 1 >/dev/null
+"$script_dir/build.sh" "$binary" "$static_binary" "$check_dir" 2 >/dev/null
+buildah --root "$work_dir/images" --runroot "$work_dir/run" --storage-driver vfs \
+  build --quiet --format docker --isolation chroot --output "type=tar,dest=$check_dir/image.tar" "$check_dir/container"
+cp "$script_dir/check-inside.sh" "$check_dir"
 
-timeout 600 systemd-nspawn --quiet --directory "$work/root" --private-network --register=no --keep-unit \
-  --link-journal=no --console=read-only --boot systemd.run=/check/check-inside.sh >"$work/console" || true
-[ -e "$check/passed" ] || { cat "$work/console" "$check/log"; exit 1; }
+timeout 600 systemd-nspawn --quiet --directory "$work_dir/root" --private-network --register=no --keep-unit \
+  --link-journal=no --console=read-only --boot systemd.run=/check/check-inside.sh >"$work_dir/console" || true
+[ -e "$check_dir/passed" ] || { cat "$work_dir/console" "$check_dir/log"; exit 1; }
 echo "the .deb was installed, upgraded and removed; the tarball and the container image work"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Links a static gyre binary and writes it to FILE. Reuses the artifacts of `make build`, but does not replace
-# the dynamically linked binary of that build. Needs glibc 2.34 or later.
+# the dynamically linked binary that `make build` has produced. Needs glibc 2.34 or later.
 #
 #   packaging/static.sh FILE
 set -euo pipefail

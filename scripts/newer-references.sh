@@ -13,10 +13,10 @@ if ! command -v micromamba >/dev/null; then
   echo "micromamba is not installed, so Gyre is compared only with Debian's redis-server" >&2
   exit
 fi
-target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+target_dir=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 [ $# -gt 0 ] || set -- redis-server=7.2.11 valkey-server=9.1.0
 for package; do
-  dir="$target/references/$package"
+  dir="$target_dir/references/$package"
   server="$dir/bin/${package%%=*}"
   if [ ! -x "$server" ] && ! micromamba create -y -q -p "$dir" -c conda-forge "$package" >&2; then
     echo "could not install $package; skipping the comparison with it" >&2

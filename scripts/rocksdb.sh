@@ -4,17 +4,17 @@
 # build with `ROCKSDB_LIB_DIR=$(scripts/rocksdb.sh) ROCKSDB_STATIC=1`.
 set -euo pipefail
 cd "$(dirname "$0")/rocksdb"
-target="${CARGO_TARGET_DIR:-$PWD/../../target}"
-key=$(cat Cargo.toml Cargo.lock build.rs src/main.rs - <<<"$(c++ --version | head -1)" | sha256sum | cut -c1-16)
-lib="$target/rocksdb/$key"
-if [ ! -e "$lib/librocksdb.a" ]; then
+target_dir="${CARGO_TARGET_DIR:-$PWD/../../target}"
+cache_key=$(cat Cargo.toml Cargo.lock build.rs src/main.rs - <<<"$(c++ --version | head -1)" | sha256sum | cut -c1-16)
+lib_dir="$target_dir/rocksdb/$cache_key"
+if [ ! -e "$lib_dir/librocksdb.a" ]; then
   echo "compiling RocksDB (first run only, about six minutes on two cores) ..." >&2
-  build="$target/rocksdb/build"
+  build_dir="$target_dir/rocksdb/build"
   # The program in `scripts/rocksdb` depends on the crate `librocksdb-sys` only for that crate's copy of the
   # RocksDB sources. Setting `ROCKSDB_LIB_DIR` keeps the crate from compiling them itself.
-  env -u ROCKSDB_STATIC ROCKSDB_LIB_DIR="$build" cargo run --quiet --locked --target-dir "$build" -- "$build/objects" >&2
-  mkdir -p "$lib"
-  mv "$build/objects/librocksdb.a" "$lib/"
-  rm -rf "$build"
+  env -u ROCKSDB_STATIC ROCKSDB_LIB_DIR="$build_dir" cargo run --quiet --locked --target-dir "$build_dir" -- "$build_dir/objects" >&2
+  mkdir -p "$lib_dir"
+  mv "$build_dir/objects/librocksdb.a" "$lib_dir/"
+  rm -rf "$build_dir"
 fi
-echo "$lib"
+echo "$lib_dir"

@@ -63,6 +63,7 @@ pub fn start(
         let handshaker = handshaker(|credentials| Some(&credentials.clients));
         accept_http(node, shared, render_metrics, listener, handshaker)?;
     }
+    // This `Arc` serves only as a counter (see `accept_peers`).
     let unauthenticated = Arc::new(());
     for listener in sockets.peers {
         let handshaker = if config.tls_cluster {
@@ -143,10 +144,11 @@ fn accept_http(
     Ok(())
 }
 
-/// Starts a thread that accepts peer connections and hands them to worker 0, the control plane's worker. Each
-/// connection holds a weak reference to `unauthenticated` until it has completed the handshake of the peer
-/// protocol, which follows the TLS handshake if TLS is used. So the weak count is the number of
-/// unauthenticated connections across all peer listeners.
+/// Starts a thread that accepts peer connections and hands them to worker 0, the control plane's worker.
+///
+/// `handshake_counter` counts the unauthenticated connections of all peer listeners, by means of its weak
+/// count. Each connection holds a weak reference to it until the connection has completed the handshake of
+/// the peer protocol, which follows the TLS handshake if TLS is used.
 fn accept_peers(
     node: &Arc<Node>,
     listener: TcpListener,
@@ -196,10 +198,10 @@ fn hand_off_to_worker(
 /// the ACL users. Clients that connect meanwhile wait in the listen backlog instead of receiving errors. If
 /// too few peers are up, the deadline ensures that clients still get an error promptly.
 fn wait_until_ready(node: &Node) {
-    // The usual deadline, which limits the wait for a quorum of nodes to become reachable.
+    // The maximum wait for a quorum of nodes to become reachable.
     const QUORUM_WAIT_MAX: Duration = Duration::from_secs(1);
-    // The longer deadline for a node that has not yet checked its clock against its peers' clocks. It is long
-    // enough for a node that can reach no peer to give up on that check and trust its own clock.
+    // The maximum wait while the node has not yet checked its clock against its peers' clocks. If the node
+    // can reach no peer, it gives up on that check within this time, and trusts its own clock.
     const CLOCK_WAIT_MAX: Duration = Duration::from_secs(4);
     let started = Instant::now();
     while matches!(
@@ -234,7 +236,7 @@ fn accept_loop(
         if node.stopping.load(Ordering::Acquire) {
             return Ok(());
         }
-        // Setting the socket options fails only if the connection is already closed, so drop it in that case.
+        // Setting the socket options fails only if the connection is already closed. Drop such a connection.
         if set_socket_options(node, &stream).is_ok() {
             dispatch(node, stream);
         }

@@ -29,8 +29,8 @@ pub enum StartupError {
         setting: &'static str,
         source: io::Error,
     },
-    /// The store is so corrupt that the node cannot run. The node therefore cannot salvage it (copy the
-    /// readable data into a new store) either, because a salvage happens while the node is running.
+    /// The store is so badly corrupted that the node cannot start. A salvage, which copies the readable data
+    /// into a new store, is not possible either, because only a running node can perform one.
     #[error(
         "{reason}\nIf other nodes have replicas of this node's data, move {dir} away and start this node \
          with the same settings, and with its previous ID as `--node-id` (`gyre status` on another node \
@@ -40,7 +40,7 @@ pub enum StartupError {
     )]
     Corrupt {
         dir: PathBuf,
-        /// The corruption and its location.
+        /// The error that describes the corruption and its location.
         reason: StorageError,
     },
     /// The store cannot be opened or read.
@@ -49,7 +49,7 @@ pub enum StartupError {
     /// The stored identity or cluster metadata is corrupt, or contradicts the settings.
     #[error("{reason}")]
     Identity {
-        /// The problem and its remedy.
+        /// A message that describes the problem and how to fix it.
         reason: String,
     },
     /// The node stopped itself after a fatal error.

@@ -14,6 +14,7 @@ const SST_FILES_MIN: usize = 256;
 /// The descriptor budgets of clients and of the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DescriptorBudget {
+    /// Maximum number of client connections.
     pub clients: usize,
     /// Maximum number of SST files open at once.
     pub sst_files: usize,
@@ -21,7 +22,8 @@ pub struct DescriptorBudget {
 
 /// Divides the `open_file_limit` descriptors that the process may have open. [`RESERVED_DESCRIPTORS`] and
 /// [`SST_FILES_MIN`] are set aside first. Of the remainder, clients get up to `maxclients`, HTTP connections
-/// get [a quarter as many](http_connections_max) as the clients, and the store gets the rest.
+/// get [a quarter as many](http_connections_max) as the clients, and the store gets whatever is left, in
+/// addition to its minimum.
 pub fn divide(open_file_limit: usize, maxclients: usize) -> DescriptorBudget {
     let free = open_file_limit.saturating_sub(RESERVED_DESCRIPTORS + SST_FILES_MIN);
     let clients = maxclients.min(free - http_connections_max(free)).max(1);
@@ -40,7 +42,7 @@ pub fn http_connections_max(clients: usize) -> usize {
 /// Raises the soft open file limit to the hard limit, and returns the limit in effect.
 pub fn raise_limit() -> usize {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    // Fails only if a sandbox forbids it, in which case the old limit stays.
+    // `setrlimit` fails only if a sandbox forbids the call. The old limit then remains in effect.
     let is_raised = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).is_ok();
     let limit = if is_raised { maximum } else { current };
     limit.and_then(|files| usize::try_from(files).ok()).unwrap_or(usize::MAX)
@@ -51,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_get_the_descriptors_that_are_not_reserved() {
+    fn the_unreserved_descriptors_are_divided_between_clients_and_the_store() {
         for (files, maxclients, clients, sst_files) in [
             (20_000, 10_000, 10_000, 7_244),
             (1_024, 10_000, 384, 288),
@@ -61,7 +63,7 @@ mod tests {
             assert_eq!(
                 divide(files, maxclients),
                 DescriptorBudget { clients, sst_files },
-                "{files} {maxclients}"
+                "open file limit {files}, maxclients {maxclients}"
             );
         }
     }

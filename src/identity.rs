@@ -36,7 +36,7 @@ const HINTS_PER_STEP: usize = 10_000;
 pub struct LocalIdentity {
     pub node: NodeId,
     history: Mutex<IncarnationHistory>,
-    /// Held while the process moves to a higher incarnation.
+    /// This lock is held while the process moves to a higher incarnation.
     advance_lock: Mutex<()>,
     /// The latest incarnation, which identifies this process.
     incarnation: AtomicU64,
@@ -45,11 +45,12 @@ pub struct LocalIdentity {
 }
 
 impl LocalIdentity {
-    /// Loads the identity from `store` and begins a new incarnation. A new store gets the `configured` node
-    /// ID, or else a random one.
+    /// Loads the identity from `store` and begins a new incarnation. A new store gets the node ID
+    /// `configured_id`, or a random ID if none is configured.
     ///
     /// # Errors
-    /// [`StartupError`] if the store belongs to a node other than `configured`, or cannot be read or written.
+    /// [`StartupError`] if the store belongs to a node other than `configured_id`, or cannot be read or
+    /// written.
     pub fn load(store: &Store, configured: Option<NodeId>) -> Result<LocalIdentity, StartupError> {
         let node = node_id(store, configured)?;
         let to_error = |_| corrupt_metadata(META_INCARNATION);
@@ -78,19 +79,20 @@ impl LocalIdentity {
         self.history.lock().knows(incarnation)
     }
 
-    /// Calls [`LocalIdentity::advance_past`] if the directory has no record of incarnation `other`, which
-    /// means that the directory is a stale copy.
+    /// Calls [`LocalIdentity::advance_past`] if the directory has no record of `reported_incarnation`, which
+    /// a peer has seen for this node. A missing record means that the directory is a stale copy.
     pub fn advance_if_stale(&self, store: &Store, other: u64, ring: &Ring) -> Result<(), StorageError> {
         let _exclusive = self.advance_lock.lock();
         if self.knows(other) { Ok(()) } else { self.advance_past(store, other, ring) }
     }
 
-    /// Moves to an incarnation above `other`. The process that ran as `other` may have stored data that this
-    /// directory lacks, so this node serves no replica reads until anti-entropy has completed. It keeps
-    /// serving the slots that have no other replica in `ring`. May block on disk I/O.
+    /// Moves to an incarnation above `unknown_incarnation`. The process that had that incarnation may have
+    /// stored data that this directory lacks, so this node serves no replica reads until anti-entropy has
+    /// completed. The exception is slots that have no other replica in `ring`, which the node keeps serving.
+    /// May block on disk I/O.
     pub fn advance_past(&self, store: &Store, other: u64, ring: &Ring) -> Result<(), StorageError> {
-        // Mark the slots before recording the incarnation, so that both steps are repeated after a crash
-        // between them.
+        // Mark the slots as incomplete before recording the new incarnation. After a crash between the two
+        // steps, the directory then still counts as stale, and both steps are repeated.
         store.mark_incomplete(&shared_slots(ring, self.node))?;
         let mut history = self.history.lock().clone();
         history.advance_past(other, rand::random());
@@ -118,9 +120,9 @@ pub fn detach_from_cluster(store: &Store, name: &str) -> Result<(), StorageError
         return Ok(());
     }
     TransactionTable::clear_log(store)?;
-    // Hints name nodes of the old cluster, so drop them and mark all slots for repair. Each marked slot is
-    // then compared by anti-entropy or, if this node is no longer one of its replicas, handed off to the new
-    // replicas.
+    // The hints are for nodes of the old cluster, so drop them and mark all slots for repair. Each marked
+    // slot is then compared by anti-entropy or, if this node is no longer one of its replicas, handed off to
+    // the new replicas.
     let mut pass = Some(HintExpiryPass::default());
     while let Some(step) = pass {
         pass = store.expire_hints(step, Hlc(u64::MAX), HINTS_PER_STEP)?;

@@ -14,6 +14,7 @@ use tracing_subscriber::{Layer, Registry, fmt, reload};
 
 use crate::config::{LogFormat, LogLevel};
 
+/// The handle through which the log level is changed at run time.
 static LEVEL: OnceLock<reload::Handle<LevelFilter, Registry>> = OnceLock::new();
 
 /// Initializes logging. A second call only changes the level.
@@ -28,7 +29,7 @@ pub fn start(level: LogLevel, format: LogFormat) {
             .boxed(),
         LogFormat::Json => fmt::layer().with_writer(std::io::stderr).json().flatten_event(true).boxed(),
     };
-    // Fails only if a global subscriber is already installed.
+    // `try_init` fails only if a global subscriber is already installed.
     if tracing_subscriber::registry().with(filter).with(layer).try_init().is_ok() {
         let _ = LEVEL.set(handle);
     } else {
@@ -39,7 +40,7 @@ pub fn start(level: LogLevel, format: LogFormat) {
 /// Changes the log level (`CONFIG SET log-level`).
 pub fn set_level(level: LogLevel) {
     if let Some(handle) = LEVEL.get() {
-        // Fails only if the subscriber has been dropped.
+        // `reload` fails only if the `tracing` subscriber has been dropped.
         let _ = handle.reload(filter(level));
     }
 }
@@ -47,7 +48,7 @@ pub fn set_level(level: LogLevel) {
 /// Makes a panic on any thread log its cause and abort the process.
 ///
 /// A panic means that an invariant is broken. If only the panicking task ended, the locks and queues that it
-/// holds would block other requests while the node still reported itself as healthy. If the whole process
+/// held would block other requests while the node still reported itself as healthy. If the whole process
 /// exits instead, the other replicas take over this node's work.
 pub fn abort_on_panic() {
     std::panic::set_hook(Box::new(|panic| {

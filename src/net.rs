@@ -88,8 +88,8 @@ impl SocketSender {
         SocketSender { write, sent: Cell::new(0), closed: Cell::new(false), is_blocked: Cell::new(false) }
     }
 
-    /// Writes as much of `out` as possible without blocking. Between calls, the caller may append to `out`
-    /// but must not remove bytes.
+    /// Writes as much of `buffer` as possible without blocking. Between calls, the caller may append to
+    /// `buffer` but must not remove bytes.
     pub fn send(&self, out: &mut Vec<u8>) -> io::Result<SendProgress> {
         while let Some(rest) = out.get(self.sent.get()..).filter(|rest| !rest.is_empty()) {
             match self.write.try_write(rest) {
@@ -113,7 +113,7 @@ impl SocketSender {
         Ok(SendProgress::All)
     }
 
-    /// Removes the bytes that have already been sent from `out`, once they make up at least half of it.
+    /// Removes the already sent bytes from the front of `buffer`, once they make up at least half of it.
     /// Otherwise a buffer that is never sent completely would grow without limit.
     fn drop_sent(&self, out: &mut Vec<u8>) {
         if self.sent.get() * 2 >= out.len() {
@@ -132,7 +132,8 @@ impl SocketSender {
         self.write.writable().await
     }
 
-    /// Shuts the socket down in both directions. Unsent data is lost, and a pending read ends.
+    /// Shuts the socket down in both directions. Unsent data is lost, and a read that is waiting on the
+    /// socket returns.
     pub fn close(&self) {
         if !self.closed.replace(true) {
             self.write.close();

@@ -111,7 +111,8 @@ fn run(mut config: Config, starts_new_cluster: bool) -> Result<ExitReason, Start
         })?
     };
     // Report readiness to systemd without waiting for the cluster to bootstrap. Bootstrap needs the other
-    // nodes, so a tool that starts a node only once the previous one is ready would otherwise wait forever.
+    // nodes, so if readiness depended on it, a tool that starts each node only after the previous node is
+    // ready would wait forever.
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
         tracing::warn!(%error, "cannot notify systemd that the node has started");
     }
@@ -127,8 +128,9 @@ fn run(mut config: Config, starts_new_cluster: bool) -> Result<ExitReason, Start
         tracing::info!("ignoring SIGHUP");
     }
     node.stopping.store(true, Ordering::Release);
-    // Wake the control plane now, so that it sees `stopping` and announces the shutdown to the peers. They
-    // then send this node no new requests. Requests that the node has already received are still answered.
+    // Wake the control plane now, so that it sees `is_stopping` and announces the shutdown to the peers. The
+    // peers then send this node no new requests. Requests that the node has already received are still
+    // answered.
     node.notify_control(ControlInput::Tick);
     let control = threads.remove(0);
     (1..node.mailboxes.len()).for_each(|index| node.on_worker(index, |worker| worker.request_stop()));
@@ -223,7 +225,7 @@ fn spawn(
 }
 
 fn join(threads: Vec<JoinHandle<io::Result<()>>>) {
-    // `join` cannot return a panic, because a panic aborts the process.
+    // `JoinHandle::join` never reports that a thread has panicked, because a panic aborts the process.
     for error in threads.into_iter().filter_map(|thread| thread.join().ok()?.err()) {
         tracing::error!(%error, "a worker failed");
     }

@@ -102,7 +102,7 @@ impl TlsCredentials {
         let trusted = ("tls-ca-cert-file", config.tls_ca_cert_file.as_path());
         let clients = match config.tls_auth_clients {
             TlsClientAuth::No => WebPkiClientVerifier::no_client_auth(),
-            // Only peer connections use TLS. No client port does, so no CA for client certificates is
+            // If no client port uses TLS, only peer connections do, so no CA for client certificates is
             // required.
             _ if config.tls_port == 0 && config.tls_http_port == 0 => WebPkiClientVerifier::no_client_auth(),
             mode => client_verifier(trusted, mode == TlsClientAuth::Optional)?,
@@ -158,8 +158,9 @@ fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-/// Advice to append to the message of `error` if the certificate is not X.509 version 3. OpenSSL's default
-/// options often produce a certificate of an older version. Returns an empty string for other errors.
+/// Advice to append to the message of `error` if the certificate is not X.509 version 3. With its default
+/// options, OpenSSL often produces a certificate of an older version. Returns an empty string for other
+/// errors.
 fn hint(error: &Error) -> &'static str {
     if error.to_string().contains("UnsupportedCertVersion") {
         " (the certificate must be X.509 version 3; pass -extfile to `openssl x509 -req`)"
@@ -210,7 +211,7 @@ fn empty_ca_error((setting, path): CaFile<'_>, source: VerifierBuilderError) -> 
 
 /// Accepts any certificate that the trusted CA has signed, regardless of the host name in the certificate, as
 /// Redis does between nodes. The name is not checked because a node's address may change, and because the CA
-/// only certifies that the holder is a node of the cluster, not which node it is.
+/// only certifies that the certificate's owner is a node of the cluster, not which node it is.
 #[derive(Debug)]
 struct AnyHostNameVerifier(Arc<WebPkiServerVerifier>);
 

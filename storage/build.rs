@@ -32,7 +32,7 @@ fn memtable() {
         .define("HAVE_UINT128_EXTENSION", None)
         .flag_if_supported("-Wno-unused-parameter")
         // Stop at the first error. If RocksDB's headers have changed, that error explains the problem, and
-        // later errors would only bury it.
+        // later errors would only make it harder to find.
         .flag_if_supported("-Wfatal-errors")
         .cargo_metadata(false)
         .compile("gyre_memtable");

@@ -93,8 +93,8 @@ fn referenced_metrics_are_exported() {
     assert!(unknown.is_empty(), "\n{}", unknown.join("\n"));
 }
 
-/// Whether `link` on `page` points to an existing file, and to an existing heading if it has a fragment.
-/// External links are not checked.
+/// Whether `link` on `page` points to an existing file and, if the link has a `#fragment`, to an existing
+/// heading. External links are not checked.
 fn link_target_exists(page: &Path, link: &str) -> bool {
     if link.contains("://") {
         return true;

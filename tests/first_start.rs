@@ -1,5 +1,5 @@
-//! Tests the messages that the setup script, `scripts/install-deps.sh`, prints on a machine that is not set
-//! up yet.
+//! Tests the messages that the setup script, `scripts/install-deps.sh`, prints on a machine that lacks the
+//! tools for building Gyre.
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::env;

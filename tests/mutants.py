@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
-"""Mutation tests for the cores (the pure state machines) of collections, streams and transactions.
+"""Mutation tests for the cores (the I/O-free logic) of collections, streams and transactions.
 
 Each mutant is the source code with one deliberately planted bug, which the unit tests of the affected crate
 must catch. The simulation (docs/simulation.md) also plants bugs, but only in the simulated environment around
 the cores. To plant a bug inside a core, this script patches a copy of the source tree.
 
 If arguments are given, the script tests only the bugs whose name contains one of the arguments. It exits with
-a non-zero status if a mutant survives, that is, if no test fails.
+a non-zero status if a mutant survives, that is, if it makes no test fail.
 """
 
 import os
@@ -33,7 +33,7 @@ BUGS = {
     ],
     ("collections", "write_set::tests::a_pushed_element stream::tests::each"): [
         ("a trim watermark covers another actor's elements", "collections/src/write_set.rs", " && id.halves().1 == self.env.actor", ""),
-        ("a consumer group uses the same last-delivered ID for a stream's entries, whichever primary added them", "collections/src/stream/state.rs", "self.last_delivered_id.min(scanned_id)", "self.last_delivered_id"),
+        ("a consumer group does not track its last-delivered ID separately for each primary that added entries", "collections/src/stream/state.rs", "self.last_delivered_id.min(scanned_id)", "self.last_delivered_id"),
     ],
     ("cluster", "coordinator::tests::transactions coordinator::tests::recovery coordinator::locks"): [
         ("an intent is not persisted", "cluster/src/coordinator/transaction/participant.rs", "_ => Steps { logs_intent, logs_record, applies_rows },", "_ => Steps { logs_intent: false, logs_record, applies_rows },"),
@@ -46,7 +46,7 @@ BUGS = {
 
 def main():
     """Tests each mutant, and returns the exit status."""
-    tree, survivors = WORK_DIR / "tree", 0
+    tree, survivor_count = WORK_DIR / "tree", 0
     shutil.rmtree(tree, ignore_errors=True)
     shutil.copytree(ROOT, tree, ignore=shutil.ignore_patterns(".git", "target", "compat"), copy_function=shutil.copy)
     for (crate, filters), bugs in BUGS.items():
@@ -57,11 +57,11 @@ def main():
             if source.count(original) != 1:
                 sys.exit(f"{name}: {original!r} must occur exactly once in {path}")
             (tree / path).write_text(source.replace(original, mutated))
-            failed = failed_tests(tree, crate, filters)
+            failures = failed_tests(tree, crate, filters)
             (tree / path).write_text(source)
-            survivors += not failed
-            print(f"{name}: {'caught by ' + failed[0] if failed else 'SURVIVED'}", flush=True)
-    return 1 if survivors else 0
+            survivor_count += not failures
+            print(f"{name}: {'caught by ' + failures[0] if failures else 'SURVIVED'}", flush=True)
+    return 1 if survivor_count else 0
 
 
 def failed_tests(tree, crate, filters):

@@ -1,10 +1,10 @@
 //! Project rules that neither Cargo nor clippy can check. Each violation is reported as `file:line: message`.
 //!
 //! - The cores (the sans-I/O code in the directories that [`CORES`] lists) are pure: they receive the time
-//!   and all other inputs from their caller. They use no task, socket, thread, clock, file, environment
-//!   variable or randomness, and print nothing. Their tests are exempt.
-//! - There are no dependency cycles between crates, or between the modules within `src/`, `cluster/` and
-//!   `protocol/`.
+//!   and all other inputs from their caller. They use no async task, socket, thread, clock, file,
+//!   environment variable or randomness, and print nothing. Their tests are exempt.
+//! - No crate has one of the dependencies that [`FORBIDDEN_DEPENDENCIES`] lists for it.
+//! - There are no dependency cycles between the modules within `src/`, `cluster/` and `protocol/`.
 //! - Every Rust file starts with a module doc comment, has at most 600 lines, and contains no marker of
 //!   unfinished work, such as a to-do comment.
 #![allow(
@@ -86,8 +86,8 @@ const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("tests/simulation", &["gyre-protocol", "tokio", "rand ="]),
 ];
 
-/// The modules of `src/` in dependency order: no module may depend on a module that is listed in a later
-/// inner slice.
+/// The modules of `src/` in dependency order. Each inner slice is a *layer*, and no module may depend on a
+/// module in a later layer.
 const ORDER: &[&[&str]] = &[
     &["config"],
     &["error", "files", "identity", "logging", "net", "tls"],
@@ -98,8 +98,8 @@ const ORDER: &[&[&str]] = &[
     &["operator"],
     &["accept", "server"],
 ];
-/// Crates whose modules must have no dependency cycles. Unlike [`ORDER`], this prescribes no particular
-/// order.
+/// The source directories of the crates whose modules must have no dependency cycles. Unlike [`ORDER`], this
+/// list prescribes no particular order.
 const ACYCLIC_CRATES: &[&str] = &["cluster/src", "protocol/src", "src"];
 
 #[test]
@@ -166,7 +166,7 @@ fn no_crate_has_a_forbidden_dependency() {
 }
 
 #[test]
-fn every_file_has_a_module_doc_at_most_600_lines_and_no_to_do_markers() {
+fn every_file_is_at_most_600_lines_long_and_has_a_module_doc_and_no_to_do_markers() {
     let mut violations = Vec::new();
     for file in SOURCES.iter().flat_map(|dir| rust_files(&root().join(dir))) {
         let name = relative(&file);
@@ -469,7 +469,7 @@ fn rust_files(dir: &Path) -> Vec<PathBuf> {
 }
 
 mod rule_tests {
-    //! Tests that each rule detects violations, so that a clean result is meaningful.
+    //! Tests that the check for each rule detects violations. Otherwise, passing it would prove nothing.
     use super::*;
 
     fn impure_lines(code: &str) -> Vec<usize> {
@@ -496,7 +496,7 @@ mod rule_tests {
     }
 
     #[test]
-    fn only_dependency_cycles_are_reported() {
+    fn dependencies_that_form_a_cycle_are_reported_and_acyclic_ones_are_not() {
         let dependency = |dependent: &str, module: &str| Dependency {
             dependent: dependent.into(),
             module: module.into(),
@@ -538,7 +538,7 @@ mod rule_tests {
     }
 
     #[test]
-    fn file_rule_violations_are_found() {
+    fn missing_module_docs_overlong_files_and_to_do_markers_are_reported() {
         assert_eq!(
             file_violations("fn f() {}\n", false),
             [(1, "no module doc (//!) at the top".to_string())]

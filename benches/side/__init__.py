@@ -1,1 +1,1 @@
-"""Modules shared by benches/side_by_side.py and the other benchmarks."""
+"""Modules shared by the benchmarks in benches/. The package is named after the main one, side_by_side.py."""

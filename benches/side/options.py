@@ -4,32 +4,32 @@ import argparse
 import shutil
 
 
-def program(path):
+def executable(path):
     """Accepts the name or path of an executable."""
     if not shutil.which(path):
         raise argparse.ArgumentTypeError(f"{path} is not an executable (`make build` builds gyre)")
     return path
 
 
-def positive(text):
+def positive_int(text):
     """Parses a positive integer."""
     if not text.isdecimal() or int(text) < 1:
         raise argparse.ArgumentTypeError(f"{text} is not a positive integer")
     return int(text)
 
 
-def positives(text):
+def positive_int_list(text):
     """Parses a comma-separated list of positive integers."""
-    return [positive(item) for item in text.split(",")]
+    return [positive_int(item) for item in text.split(",")]
 
 
-def some_of(choices):
+def list_of_choices(choices):
     """Returns a parser for a comma-separated list of names from `choices`."""
 
-    def names(text):
+    def parse_list(text):
         items = text.lower().split(",")
-        if unknown := [item for item in items if item not in choices]:
-            raise argparse.ArgumentTypeError(f"{', '.join(unknown)}: not one of {', '.join(choices)}")
+        if unknown_items := [item for item in items if item not in choices]:
+            raise argparse.ArgumentTypeError(f"invalid choice: {', '.join(unknown_items)} (choose from {', '.join(choices)})")
         return items
 
-    return names
+    return parse_list

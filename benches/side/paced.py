@@ -1,4 +1,4 @@
-"""Generates load at a fixed rate, using the open-loop client in paced.c."""
+"""Generates load at a fixed rate, using the client in paced.c, which is open-loop: it does not wait for replies."""
 
 import functools
 import os
@@ -8,7 +8,8 @@ import tempfile
 from . import client, measure
 
 VALUE = "x" * 64
-# The same commands that redis-benchmark sends.
+# The command of each test. These are the commands that redis-benchmark sends in its tests of the same names.
+# The client replaces `__rand_int__` with a random number.
 COMMANDS = {
     "set": f"SET key:__rand_int__ {VALUE}",
     "get": "GET key:__rand_int__",
@@ -34,15 +35,15 @@ def build_client():
     return directory
 
 
-def run(ports, pids, test, rate, seconds, keys):
+def run_test(ports, pids, test, rate, seconds, key_count):
     """Sends the command of `test` for `seconds` seconds, at `rate` requests per second, spread over `ports`.
 
-    Each request chooses randomly among `keys` keys or elements. Returns latency percentiles, and the CPU time
+    Each request chooses randomly among `key_count` keys or elements. Returns latency percentiles, and the CPU time
     that the processes `pids` used per request.
     """
-    requests, request = round(rate * seconds), client.request(*COMMANDS[test].split()).decode()
-    command = [os.path.join(build_client().name, "paced"), *map(str, (round(rate), requests, keys, request, *ports))]
-    before = measure.cpu_seconds(pids)
+    request_count, request = round(rate * seconds), client.encode_command(*COMMANDS[test].split()).decode()
+    command = [os.path.join(build_client().name, "paced"), *map(str, (round(rate), request_count, key_count, request, *ports))]
+    cpu_before = measure.cpu_seconds(pids)
     latencies = map(float, subprocess.check_output(command, timeout=measure.RUN_TIMEOUT_SECONDS).split())
-    cpu_us = (measure.cpu_seconds(pids) - before) / requests * 1e6
+    cpu_us = (measure.cpu_seconds(pids) - cpu_before) / request_count * 1e6
     return dict(zip(("p50 ms", "p99 ms", "p99.9 ms", "CPU µs"), (*latencies, cpu_us)))

@@ -18,8 +18,8 @@ from harness.servers import GyreCluster, Process, free_ports, responds_to_ping  
 
 from . import ycsb  # noqa: E402
 
-BINARY = os.path.join(os.environ.get("CARGO_TARGET_DIR") or os.path.join(ROOT, "target"), "release", "gyre")
-READY_SECONDS = 60.0
+DEFAULT_BINARY = os.path.join(os.environ.get("CARGO_TARGET_DIR") or os.path.join(ROOT, "target"), "release", "gyre")
+READY_TIMEOUT_SECONDS = 60.0
 BATCH_KEYS = 500
 LOAD_TIMEOUT_SECONDS = 120.0
 
@@ -41,16 +41,17 @@ class Redis:
     tests = TESTS
     # Additional options for redis-benchmark.
     client_flags = ()
+    # The system's name on the command line, and its label in reports.
     name, title = "redis", "Redis"
     program = "redis-server"
     # The conda-forge package that provides the server, or None if the server is installed from Debian.
-    package = None
-    flags = ("--save", "", "--appendonly", "yes", "--appendfsync", "everysec")
+    conda_package = None
+    server_flags = ("--save", "", "--appendonly", "yes", "--appendfsync", "everysec")
 
     def __init__(self, _binary):
-        if self.package:
+        if self.conda_package:
             installer = os.path.join(ROOT, "scripts", "newer-references.sh")
-            self.program = subprocess.check_output([installer, self.package], text=True).strip() or self.program
+            self.program = subprocess.check_output([installer, self.conda_package], text=True).strip() or self.program
         self.directory = tempfile.mkdtemp(prefix="gyre-bench-redis-")
         self.port = free_ports(1)[0]
         try:
@@ -61,10 +62,10 @@ class Redis:
 
     def start(self):
         """Starts the server, with its existing data if there is any."""
-        command = [self.program, "--port", str(self.port), "--bind", "127.0.0.1", "--dir", self.directory, *self.flags]
+        command = [self.program, "--port", str(self.port), "--bind", "127.0.0.1", "--dir", self.directory, *self.server_flags]
         self.process = Process(command, os.path.join(self.directory, "log"))
         address = f"127.0.0.1:{self.port}"
-        wait_until(f"{self.title} responds", lambda: responds_to_ping(address), READY_SECONDS)
+        wait_until(f"{self.title} responds", lambda: responds_to_ping(address), READY_TIMEOUT_SECONDS)
 
     def restart(self):
         """Restarts the server."""
@@ -86,31 +87,31 @@ class Valkey(Redis):
     """Valkey, with the same configuration as Redis."""
 
     name, title = "valkey", "Valkey"
-    program, package = "valkey-server", "valkey-server=9.1.0"
+    program, conda_package = "valkey-server", "valkey-server=9.1.0"
 
 
 class Kvrocks(Redis):
     """Kvrocks, a Redis-compatible server that stores its data in RocksDB, as Gyre does.
 
-    It gets the same cache sizes as the Gyre configuration `Large` below. Its write-ahead log is not synced.
+    It gets the same cache sizes as the Gyre configuration `OneNodeSmallCaches` below. Its write-ahead log is not synced.
     """
 
     name, title = "kvrocks", "Kvrocks, data set 10 times the cache size"
-    program, package = "kvrocks", "kvrocks=2.14.0"
-    flags = ("--workers", "2", "--rocksdb.block_cache_size", "16", "--rocksdb.write_buffer_size", "8", "--rocksdb.compression", "lz4")
+    program, conda_package = "kvrocks", "kvrocks=2.14.0"
+    server_flags = ("--workers", "2", "--rocksdb.block_cache_size", "16", "--rocksdb.write_buffer_size", "8", "--rocksdb.compression", "lz4")
     tests = ("set", "get")
 
 
 class Gyre:
-    """A Gyre cluster. Clients connect to its first node. Every node is started with `flags`."""
+    """A Gyre cluster. Clients connect to its first node. Every node is started with `server_flags`."""
 
     tests = TESTS
     client_flags = ()
-    nodes = 1
-    flags = ()
+    node_count = 1
+    server_flags = ()
 
     def __init__(self, binary):
-        self.cluster = GyreCluster(binary, self.nodes, ["--appendfsync", "everysec", *self.flags])
+        self.cluster = GyreCluster(binary, self.node_count, ["--appendfsync", "everysec", *self.server_flags])
         self.cluster.__enter__()
         self.port = self.cluster.ports[0]
 
@@ -123,7 +124,7 @@ class Gyre:
         """Stops all nodes and starts them again."""
         for process in self.cluster.processes:
             process.stop()
-        for index in range(self.nodes):
+        for index in range(self.node_count):
             self.cluster.start(index)
         self.cluster.wait_ready()
 
@@ -132,46 +133,46 @@ class Gyre:
         self.cluster.stop()
 
 
-class One(Gyre):
+class OneNode(Gyre):
     """A single node with replication factor (RF) 1 and an automatically chosen number of workers."""
 
     name, title = "one", "Gyre, 1 node, RF 1"
-    flags = ("--replication-factor", "1", "--workers", "0")
+    server_flags = ("--replication-factor", "1", "--workers", "0")
 
 
-class Tls(One):
+class OneNodeTls(OneNode):
     """A single node that is benchmarked over TLS. Keys are loaded through the plaintext port."""
 
     name, title = "tls", "Gyre, 1 node, TLS"
     tests = ("set", "get")
 
     def __init__(self, binary):
-        self.files, port = tempfile.TemporaryDirectory(prefix="gyre-bench-tls-"), str(free_ports(1)[0])
-        key, certificate = (os.path.join(self.files.name, name) for name in ("key", "certificate"))
+        self.tls_directory, tls_port = tempfile.TemporaryDirectory(prefix="gyre-bench-tls-"), str(free_ports(1)[0])
+        key_file, certificate_file = (os.path.join(self.tls_directory.name, name) for name in ("key", "certificate"))
         command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=localhost".split()
-        subprocess.run([*command, "-keyout", key, "-out", certificate], check=True, capture_output=True)
-        self.flags += ("--tls-port", port, "--tls-key-file", key, "--tls-cert-file", certificate, "--tls-auth-clients", "no")
-        self.client_flags = ("--tls", "--insecure", "-p", port)
+        subprocess.run([*command, "-keyout", key_file, "-out", certificate_file], check=True, capture_output=True)
+        self.server_flags += ("--tls-port", tls_port, "--tls-key-file", key_file, "--tls-cert-file", certificate_file, "--tls-auth-clients", "no")
+        self.client_flags = ("--tls", "--insecure", "-p", tls_port)
         super().__init__(binary)
 
 
-class Small(One):
-    """A single node whose memory is limited to less than 1.5 times what Redis needs for a million keys."""
+class OneNodeLowMemory(OneNode):
+    """A single node with a memory limit of 360 MB, which is less than 1.5 times what Redis needs for a million keys."""
 
     name, title = "small", "Gyre, 1 node, memory limit 360mb"
-    flags = (*One.flags, "--memory", "360mb")
+    server_flags = (*OneNode.server_flags, "--memory", "360mb")
     tests = ("set", "get")
 
 
-class Large(One):
+class OneNodeSmallCaches(OneNode):
     """A single node whose data set, at the default of a million keys, is ten times as large as its caches."""
 
     name, title = "large", "Gyre, 1 node, data set 10 times the cache size"
-    flags = (*One.flags, "--row-cache-size", "8mb", "--block-cache-size", "8mb", "--memtable-size", "8mb")
+    server_flags = (*OneNode.server_flags, "--row-cache-size", "8mb", "--block-cache-size", "8mb", "--memtable-size", "8mb")
     tests = ("set", "get")
 
 
-class Three(Gyre):
+class ThreeNodes(Gyre):
     """Three local nodes with replication factor (RF) 3, at the default consistency level, QUORUM.
 
     Each node has only one worker, because the three nodes share the CPU cores of one machine. In production,
@@ -179,30 +180,30 @@ class Three(Gyre):
     """
 
     name, title = "three", "Gyre, 3 nodes, RF 3, QUORUM"
-    nodes = 3
-    flags = ("--workers", "1")
+    node_count = 3
+    server_flags = ("--workers", "1")
 
 
-SYSTEMS = {system.name: system for system in (Redis, Valkey, Kvrocks, One, Tls, Small, Large, Three)}
+SYSTEMS = {system.name: system for system in (Redis, Valkey, Kvrocks, OneNode, OneNodeTls, OneNodeLowMemory, OneNodeSmallCaches, ThreeNodes)}
 # Valkey and Kvrocks are measured by default only if they are already installed, or if the package manager
 # micromamba is available to install them.
-AVAILABLE_OPTIONAL_SERVERS = [kind.name for kind in (Valkey, Kvrocks) if shutil.which("micromamba") or shutil.which(kind.program)]
-# The reference servers. Throughput ratios are relative to the fastest of them.
-REFERENCES = ("redis", "valkey") if "valkey" in AVAILABLE_OPTIONAL_SERVERS else ("redis",)
+AVAILABLE_OPTIONAL_SERVERS = [system_class.name for system_class in (Valkey, Kvrocks) if shutil.which("micromamba") or shutil.which(system_class.program)]
+# The reference servers. Each throughput ratio is relative to whichever of them is faster.
+REFERENCE_SYSTEMS = ("redis", "valkey") if "valkey" in AVAILABLE_OPTIONAL_SERVERS else ("redis",)
 DEFAULT_SYSTEMS = ("redis", *AVAILABLE_OPTIONAL_SERVERS, "one", "tls", "small", "large", "three")
 
 
-def load(port, keys, value_bytes):
-    """Sets every key that `redis-benchmark -r <keys>` may request, so that every GET finds its key."""
+def load_keys(port, key_count, value_bytes):
+    """Sets every key that `redis-benchmark -r <key_count>` may request, so that every GET finds its key."""
     value = b"x" * value_bytes
     with socket.create_connection(("127.0.0.1", port), LOAD_TIMEOUT_SECONDS) as connection:
         connection.settimeout(LOAD_TIMEOUT_SECONDS)
-        for first in range(0, keys, BATCH_KEYS):
-            batch = range(first, min(first + BATCH_KEYS, keys))
+        for batch_start in range(0, key_count, BATCH_KEYS):
+            batch = range(batch_start, min(batch_start + BATCH_KEYS, key_count))
             connection.sendall(
                 b"".join(
-                    b"*3\r\n$3\r\nSET\r\n$16\r\nkey:%012d\r\n$%d\r\n%s\r\n" % (key, value_bytes, value)
-                    for key in batch
+                    b"*3\r\n$3\r\nSET\r\n$16\r\nkey:%012d\r\n$%d\r\n%s\r\n" % (key_number, value_bytes, value)
+                    for key_number in batch
                 )
             )
             expect_oks(connection, len(batch))

@@ -10,14 +10,14 @@ distribution instead of a Zipfian one, and each command of a workload is sent ov
 
 from . import client
 
-RECORDS = 20_000
+RECORD_COUNT = 20_000
 VALUE = "x" * 100
-FIELDS = [arg for number in range(10) for arg in (f"field{number}", VALUE)]
+FIELDS_AND_VALUES = [arg for number in range(10) for arg in (f"field{number}", VALUE)]
 KEY = "user:__rand_int__"
 READ, UPDATE = ["hgetall", KEY], ["hmset", KEY, "field0", VALUE]
 
 WORKLOADS = {
-    "ycsb_load": [(0.5, ["hmset", KEY, *FIELDS]), (0.5, ["zadd", "_indices", "__rand_int__", KEY])],
+    "ycsb_load": [(0.5, ["hmset", KEY, *FIELDS_AND_VALUES]), (0.5, ["zadd", "_indices", "__rand_int__", KEY])],
     "ycsb_a": [(0.5, READ), (0.5, UPDATE)],
     "ycsb_b": [(0.95, READ), (0.05, UPDATE)],
     "ycsb_c": [(1.0, READ)],
@@ -27,9 +27,9 @@ use the command, and also the fraction of the workload's connections that send i
 """
 
 
-def load(port):
+def load_records(port):
     """Writes every record, so that every read finds its record."""
     with client.connect(port) as connection:
-        for first in range(0, RECORDS, 100):
-            requests = (client.request("hmset", f"user:{number:012}", *FIELDS) for number in range(first, first + 100))
+        for first in range(0, RECORD_COUNT, 100):
+            requests = (client.encode_command("hmset", f"user:{number:012}", *FIELDS_AND_VALUES) for number in range(first, first + 100))
             client.send_and_expect(connection, b"".join(requests), b"+OK\r\n" * 100)

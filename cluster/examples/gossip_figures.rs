@@ -10,7 +10,8 @@
 //! - `crash`: how long the other nodes take to detect a crash.
 //! - `threshold`: false suspicions and crash detection times for several thresholds of the failure detector.
 //!
-//! The simulated clusters use the random seeds 1, 2, and so on. The output names the seeds that were used.
+//! Each simulated cluster is a [`World`], which records a *verdict* whenever a node marks a peer as up or
+//! down. The clusters use the random seeds 1, 2, and so on. The output names the seeds that were used.
 
 #![expect(
     clippy::indexing_slicing,
@@ -84,8 +85,8 @@ impl Scenario {
         world
     }
 
-    /// Runs `measure` on `first`, the cluster with random seed 1, and then on a new, warmed-up cluster for
-    /// each remaining seed.
+    /// Runs `measure` on `first_world`, the cluster with random seed 1, and then on a new, warmed-up cluster
+    /// for each remaining seed.
     fn for_each_cluster(&self, first: &mut World, mut measure: impl FnMut(&mut World)) {
         measure(first);
         (2..=self.clusters)
@@ -158,8 +159,8 @@ fn measure_loss(scenario: &Scenario, world: &mut World) {
     world.run_for(scenario.recovery_s * 1_000);
 }
 
-/// Returns the current phi values of a sample of the nodes. A node has one phi value for each peer, which
-/// says how strongly its failure detector suspects that the peer is down.
+/// Returns the current phi values of a sample of the nodes. A node has one phi value for each peer. The
+/// higher the value, the more likely the node's failure detector considers the peer to be down.
 fn phi_values(world: &World) -> Vec<f64> {
     let step = (world.count() / 100).max(1);
     let observers = (0..world.count()).step_by(step);
@@ -218,7 +219,7 @@ fn crash_and_observe(scenario: &Scenario, world: &mut World) -> (Vec<f64>, usize
     world.run_for(scenario.crash_s * 1_000);
     let down_verdicts: Vec<_> = world.verdicts.iter().filter(|verdict| !verdict.is_up).collect();
     let false_suspicions = down_verdicts.iter().filter(|verdict| !dead.contains(&verdict.peer)).count();
-    assert_eq!(false_suspicions, 0, "no live node is suspected");
+    assert_eq!(false_suspicions, 0, "a live node was marked as down");
     let times: Vec<f64> =
         down_verdicts.iter().map(|verdict| (verdict.at_us - crashed_us) as f64 / 1e6).collect();
     let missed = dead.len() * (scenario.nodes - dead.len()) - times.len();

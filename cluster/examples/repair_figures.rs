@@ -30,11 +30,11 @@ use gyre_storage::{Body, Cell, Hlc, KeyRef, Row, SlotSet, Store, Version};
 
 const VALUE: [u8; 64] = [7; 64];
 const SLOTS: f64 = 16_384.0;
-/// Number of slots that serve as a sample of a node with a billion keys. [`sampled_key`] derives a four-bit
-/// hash tag for each key, which gives this many slots.
+/// Number of slots that serve as a sample of a node with a billion keys. [`sampled_key_name`] gives each key
+/// one of sixteen hash tags, and each tag maps to a different slot.
 const SAMPLE_SLOTS: u64 = 16;
-/// Maximum relative error of the model's prediction. If 1,000 or more keys differ, a larger error makes the
-/// program panic.
+/// Maximum relative error of the model's prediction. The program panics if the error is larger in a session
+/// in which at least 1,000 keys differ.
 const MODEL_ERROR_MAX: f64 = 0.15;
 /// Overhead of each message: the frame header and the message type.
 const FRAME_BYTES: u64 = 15;
@@ -59,6 +59,7 @@ struct Cost {
 /// Two replicas of the same keys. The node at index 0 has the ID 1, and the node at index 1 has the ID 2.
 struct NodePair {
     nodes: [Node; 2],
+    /// The hybrid logical clock value that is passed to both nodes. It increases at every step.
     clock: u64,
     now: MonoMicros,
     /// Maps a key's number to its name.
@@ -103,6 +104,7 @@ impl NodePair {
         store.sync().unwrap();
     }
 
+    /// The digest of all keys, for each of the two nodes.
     fn digests(&self) -> [u64; 2] {
         [0, 1].map(|id| self.nodes[id].store.range_digests(&[PrefixRange::ALL]).unwrap()[0].sum)
     }
@@ -159,8 +161,8 @@ fn key(number: u64) -> String {
     format!("user:{number:012}")
 }
 
-/// A key of the same length as those from [`key`], with a hash tag that places it in one of the
-/// [`SAMPLE_SLOTS`] sampled slots.
+/// A key name of the same length as those from [`key_name`], with a hash tag that places the key in one of
+/// the [`SAMPLE_SLOTS`] sampled slots.
 fn sampled_key(number: u64) -> String {
     // Hash the number, so that keys with evenly spaced numbers still cover all sampled slots.
     let tag = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 60;
@@ -170,7 +172,7 @@ fn sampled_key(number: u64) -> String {
 fn sampled_slots() -> SlotSet {
     let mut slots = SlotSet::default();
     (0..1_000).for_each(|number| slots.insert(KeyRef::new(0, sampled_key(number).as_bytes()).slot()));
-    assert_eq!(slots.len() as u64, SAMPLE_SLOTS, "each tag has a slot of its own");
+    assert_eq!(slots.len() as u64, SAMPLE_SLOTS, "each hash tag must map to a different slot");
     slots
 }
 
@@ -183,18 +185,18 @@ struct SessionShape {
     keys_per_range: f64,
 }
 
-/// The model parameters for `keys` keys spread over all slots.
+/// The model parameters for `key_count` keys spread over all slots.
 fn shape(keys: f64) -> SessionShape {
     let per_slot = keys / SLOTS;
-    // A portion has as many slots as hold about 65,536 keys, but at least one slot and at most 4,096 slots.
-    // The first portion of a session has 256 slots.
+    // A portion has enough slots to hold about 65,536 keys, but at least one slot and at most 4,096 slots.
+    // The first portion of a session is an exception: it has 256 slots.
     let slots = (65_536.0 / per_slot).floor().clamp(1.0, 4_096.0);
     let first_portion_slots = 256.0f64;
     let portions = 1.0 + ((SLOTS - first_portion_slots) / slots).ceil();
     SessionShape { portions, keys_per_range: (per_slot * slots).min(keys) }
 }
 
-/// Predicts the bytes that a session transfers, including framing. The nodes hold `keys` keys, of which
+/// Predicts the bytes that a session transfers, including framing. The nodes hold `key_count` keys, of which
 /// `differing_keys` differ between them. The differing keys are assumed to be evenly distributed.
 ///
 /// The numbers that are added up below are the encoded sizes of messages and their fields, in bytes.
@@ -208,8 +210,8 @@ fn predicted_bytes(
     let mut bytes = portions * (13.0 + 36.0 + 23.0 + 3.0 * FRAME_BYTES as f64);
     let differing_fraction = differing_keys / keys;
     let difference_probability = |keys: f64| 1.0 - (1.0 - differing_fraction).powf(keys);
-    // Each range that differs is split, and the digests of its subranges are sent, until the ranges are
-    // small.
+    // Each range that differs is split, and the digest and the number of keys of each subrange are sent. This
+    // is repeated until the ranges have at most eight keys.
     while keys_per_range > 8.0 {
         let subranges = (keys_per_range / 4.0).floor().clamp(2.0, 16.0);
         let ranges = keys / keys_per_range * difference_probability(keys_per_range);
@@ -301,6 +303,9 @@ fn measure(keys: u64, key: fn(u64) -> String, slots: &SlotSet, mut shape: Sessio
             cost.elapsed.as_secs_f64()
         );
         let error = predicted_bytes / cost.bytes as f64 - 1.0;
-        assert!(differing_keys < 1_000 || error.abs() <= MODEL_ERROR_MAX, "the model is off by {error}");
+        assert!(
+            differing_keys < 1_000 || error.abs() <= MODEL_ERROR_MAX,
+            "the model's relative error is {error}"
+        );
     }
 }

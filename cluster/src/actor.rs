@@ -2,9 +2,10 @@
 //!
 //! Each new row of such a cell is computed from the cell's previous row. A node must therefore keep every
 //! record that contains a cell written under the node's current actor ID, even if the node is not a replica
-//! of that record's key. However, a record that stays on a node that is not one of its replicas delays
-//! tombstone GC. To be able to delete such a record, the node *rotates* its actor ID, that is, switches to a
-//! new ID without restarting. Later writes then start new cells, so they no longer need the old record.
+//! of that record's key (for example, because it wrote the cell as a fallback). However, such a record
+//! delays tombstone GC for as long as the node keeps it. To be able to delete the record, the node *rotates*
+//! its actor ID, that is, switches to a new ID without restarting. Later writes then start new cells, so they
+//! no longer need the old record.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,7 +17,7 @@ use gyre_storage::{ACTOR_ROTATION, Record};
 pub struct Actor(Arc<AtomicU64>);
 
 impl Actor {
-    /// Starts with the ID `first`, which no earlier process may have used.
+    /// Starts with the ID `first_id`, which no earlier process may have used.
     #[must_use]
     pub fn new(first: u64) -> Actor {
         Actor(Arc::new(AtomicU64::new(first)))
@@ -38,19 +39,19 @@ impl Actor {
         self.current() % ACTOR_ROTATION
     }
 
-    /// Switches to an unused ID. [`gyre_storage::is_same_process`] returns true for the old ID and the new
-    /// ID.
+    /// Switches to an unused ID. [`gyre_storage::is_same_process`] still recognizes the old and the new ID as
+    /// IDs of the same process.
     pub fn rotate(&self) {
         self.0.fetch_add(ACTOR_ROTATION, Ordering::SeqCst);
     }
 }
 
-/// Whether `record` has a cell of an actor whose ID satisfies `is_own`. A counter cell counts only if no
-/// `SET` or `DEL` has superseded it. A sibling cell counts if its actor appears in the version vector of the
-/// record's siblings.
+/// Whether `record` has a cell that was written under one of the caller's own actor IDs. `is_own_actor_id`
+/// tells which IDs those are.
 ///
-/// A sibling cell thus counts even if another cell supersedes it, because the actor's next row is still
-/// computed from the superseded cell.
+/// A counter cell is ignored if a `SET` or `DEL` has superseded it. An actor is considered to have a sibling
+/// cell if it appears in the version vector of the record's siblings. That remains the case after another
+/// cell has superseded the actor's cell, because the actor's next row is still computed from its old cell.
 #[must_use]
 pub fn has_own_cell(record: &Record, is_own: impl Fn(u64) -> bool) -> bool {
     let has_counter = record.counters().any(|cell| is_own(cell.actor) && cell.base >= record.base());

@@ -7,14 +7,14 @@
 //!
 //! 1. Fresh nodes periodically exchange their [`BootstrapStatus`]. From the statuses each node computes its
 //!    *required nodes*: the node itself and its *transitive seeds*, which are its seeds, their seeds, and so
-//!    on. No cluster forms while any required node is unresponsive or reports an unreachable seed. All other
-//!    fresh nodes that the node can reach are its *optional nodes*.
-//! 2. Once all required nodes are reachable and that set has been unchanged for a while, the one with the
-//!    lowest ID proposes a cluster, provided that it is itself a transitive seed of all the others. This
-//!    *proposer* starts an *attempt*: it asks the required and the optional nodes for a [`Promise`] not to
-//!    form any other cluster.
+//!    on. The node does not propose a cluster while any of its required nodes is unresponsive or reports an
+//!    unreachable seed. All other fresh nodes that the node can reach are its *optional nodes*.
+//! 2. Once all required nodes are reachable and their set has *settled* (has been unchanged for a while), the
+//!    required node with the lowest ID proposes a cluster, provided that it is itself a transitive seed of
+//!    all other required nodes. This *proposer* starts an *attempt*: it asks the required and the optional
+//!    nodes for a [`Promise`] not to form any other cluster.
 //! 3. A node gives its promise to only one attempt at a time, and persists the promise before replying. The
-//!    promise is released only when the proposer reports that the attempt has ended
+//!    promise is released only when the proposer reports that it has aborted the attempt
 //!    ([`BootstrapStatus::aborted_attempts`]), when the proposer has restarted and is still fresh (its status
 //!    then has a higher incarnation number), or when the node that gave the promise finds an existing
 //!    cluster.
@@ -32,7 +32,7 @@
 //! # Why only one cluster forms
 //! A cluster forms only with the promises of all of its proposer's required nodes. If two proposers have a
 //! required node in common, they cannot both succeed, because that node gives its promise to only one of
-//! them. Any two proposers have such a node in common if every pair of seed lists overlaps, or if one node is
+//! them. Any two proposers have a required node in common if every two seed lists overlap, or if one node is
 //! a transitive seed of all the others. This condition holds, for example, if all nodes use the same seed
 //! list, or if the seeds form a chain or a cycle. Seed lists may change across restarts, provided that the
 //! condition still holds when some nodes use their old lists and others use their new ones.
@@ -45,14 +45,14 @@
 //!
 //! # Rejoining after disk loss
 //! A node that lost its disk returns under its old ID if the operator has configured that ID. A member sends
-//! the node the topology. The node sees that it is listed as an owner although its disk is empty, and
+//! the topology to it. The node sees that it is listed as an owner although its disk is empty, and
 //! concludes that it has lost its data. The node reclaims its membership with an incarnation number higher
 //! than the one in the topology ([`Topology::admit`]), and [`BootstrapEffect::Join`] then reports the loss of
 //! the disk. A node that returns under a different ID is simply a new node.
 //!
 //! If a proposer and its disk are lost permanently, a promise to that proposer stays binding until the
 //! operator removes the data directory of the node that gave the promise. That directory holds no data yet.
-//! Meanwhile, the node logs which proposer it is waiting for ([`WaitReason::Promise`]).
+//! Meanwhile, the node logs which proposer it is waiting for ([`WaitReason::AwaitingOutcome`]).
 
 mod admission;
 mod api;
@@ -79,7 +79,7 @@ pub const STATUS_INTERVAL_MS: u64 = 250;
 /// Minimum interval between two statuses, in milliseconds. A node that has a change to report waits only this
 /// long, instead of [`STATUS_INTERVAL_MS`].
 const STATUS_INTERVAL_MS_MIN: u64 = 20;
-/// How long a node counts as reachable after its last status, in milliseconds.
+/// How long a peer counts as reachable after its latest status has arrived, in milliseconds.
 pub const REACHABLE_MS: u64 = 2_000;
 
 /// The bootstrap state machine of a node that does not belong to a cluster yet.
@@ -89,10 +89,11 @@ pub struct Bootstrap {
     seeds: Vec<SeedView>,
     /// The latest status of each of the other fresh nodes.
     view: View,
-    /// The promise that binds this node.
+    /// The promise that this node has given to a proposer, until that promise is released.
     promise: Option<Promise>,
+    /// This node's own attempt to form a cluster, if one is in progress.
     attempt: Option<Attempt>,
-    /// Number of attempts that this node has made since it started. All but the current one have ended.
+    /// Number of attempts that this node has made since it started. All but the current one were aborted.
     attempts: u64,
     /// The earliest time at which the next attempt may start.
     retry_at: MonoMicros,
@@ -104,7 +105,7 @@ pub struct Bootstrap {
     /// Sequence number of the last status that this node sent.
     seq: u64,
     status_sent_at: Option<MonoMicros>,
-    /// Whether the last status sent is out of date.
+    /// Whether this node has a change to report, so that it should send its next status early.
     is_status_stale: bool,
     is_done: bool,
     /// Whether the node has lost its disk and is reclaiming its membership. If so, `options.member` holds the
@@ -175,7 +176,7 @@ impl Bootstrap {
         self.advance(now, effects);
     }
 
-    /// The condition that bootstrap is currently waiting for.
+    /// The reason why this node does not belong to a cluster yet.
     pub fn wait_reason(&self, now: MonoMicros) -> WaitReason {
         if self.is_done {
             return WaitReason::Done;
@@ -311,8 +312,8 @@ impl Bootstrap {
 
     /// Joins the cluster of `topology`, which must list this node.
     fn join(&mut self, mut topology: Topology, has_lost_disk: bool, effects: &mut Vec<BootstrapEffect>) {
-        // Update this node's entry in the topology. The result can be ignored, because the entry is known to
-        // exist.
+        // Update this node's entry in the topology, including its incarnation number. The result can be
+        // ignored, because the entry is known to exist.
         let _ = topology.renew(&self.options.member);
         self.is_done = true;
         self.attempt = None;
@@ -383,6 +384,7 @@ impl Bootstrap {
         }
     }
 
+    /// See [`View::required_nodes`].
     fn required_nodes(&self, now: MonoMicros) -> Result<Option<BTreeSet<NodeId>>, WaitReason> {
         self.view.required_nodes(now, self.options.member.id, &self.seeds, self.options.replication_factor)
     }

@@ -27,8 +27,8 @@ use gyre_storage::{Hlc, UnixMillis, Version};
 use crate::message::ClockReading;
 use crate::time::{MonoMicros, Now};
 
-/// The default of the *allowed drift*: how far a remote clock may be ahead of this node's cluster time, in
-/// milliseconds.
+/// The default value of the *allowed drift*, which is how far a remote clock may be ahead of this node's
+/// cluster time, in milliseconds.
 pub const CLOCK_DRIFT_MS_MAX: u64 = 500;
 
 /// A remote clock is too far ahead of this node's cluster time. The caller must reject the message that
@@ -45,6 +45,7 @@ pub struct ClockDrift {
 /// A hybrid logical clock. Lock-free; share it by reference or `Arc`.
 #[derive(Debug)]
 pub struct HybridClock {
+    /// The latest timestamp that this clock has generated or observed, as a packed integer.
     last: AtomicU64,
     drift_ms_max: u64,
     /// The HLC value that a majority of members has reached, in milliseconds. See
@@ -79,7 +80,7 @@ impl HybridClock {
         self.offset_us.store(offset_us, Ordering::Relaxed);
     }
 
-    /// The monotonic time and the cluster time at the instant `mono`.
+    /// Returns the monotonic time `mono` together with the cluster time at that instant.
     pub fn at(&self, mono: MonoMicros) -> Now {
         Now { mono, wall: UnixMillis(self.time_us(mono) / 1_000) }
     }
@@ -133,8 +134,8 @@ impl HybridClock {
     }
 
     /// Like [`stamp`](HybridClock::stamp), but with microsecond precision if `now` was obtained from this
-    /// clock's method [`at`](HybridClock::at). The timestamp's counter then holds the fraction of the
-    /// millisecond.
+    /// clock's method [`time_at`](HybridClock::time_at). The timestamp's counter then holds the fraction of
+    /// the millisecond.
     ///
     /// Timestamps from two nodes are thus in the same order as the events that they record, unless the events
     /// are closer together than the clock skew.
@@ -152,6 +153,7 @@ impl HybridClock {
         self.advance(minimum)
     }
 
+    /// Generates the smallest timestamp that is at least `minimum` and greater than all earlier timestamps.
     fn advance(&self, Hlc(minimum): Hlc) -> Hlc {
         let mut last = self.last.load(Ordering::Acquire);
         loop {
@@ -164,11 +166,11 @@ impl HybridClock {
         }
     }
 
-    /// Generates a version that has the node ID `node` and is greater than `seen`. Use this method for a row
-    /// that is computed from a read, where `seen` is the newest version that was read.
+    /// Generates a version that has the node ID `node` and is greater than `newest_read`. Use this method for
+    /// a row that is computed from a read, where `newest_read` is the newest version that was read.
     ///
-    /// If `seen` is so far in the future that the clock rejects it, the result has the timestamp of `seen`
-    /// plus one, and the clock is not advanced to that timestamp.
+    /// If `newest_read` is so far in the future that the clock rejects it, the result has the timestamp of
+    /// `newest_read` plus one, and the clock is not advanced to that timestamp.
     pub fn stamp_after(&self, now: Now, node: u64, seen: Version) -> Version {
         let version = Version { hlc: self.stamp_at(now), node };
         if version > seen {
@@ -180,8 +182,9 @@ impl HybridClock {
         Version { hlc: Hlc(seen.hlc.0.saturating_add(1)), node }
     }
 
-    /// Merges a timestamp received in a message, so that every later timestamp is greater. A timestamp that
-    /// this clock has already passed is never rejected, since it changes nothing.
+    /// Advances the clock to `remote`, a timestamp received in a message, so that every timestamp generated
+    /// afterward is greater than `remote`. If the clock has already reached `remote`, nothing changes, and
+    /// the drift is not checked.
     ///
     /// # Errors
     /// [`ClockDrift`] if `remote` is too far ahead of `cluster_time`. The clock is then unchanged.
@@ -238,7 +241,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timestamps_follow_the_cluster_time_and_a_counter_orders_those_of_the_same_millisecond() {
+    fn timestamps_follow_the_cluster_time_and_are_ordered_by_a_counter_within_one_millisecond() {
         let clock = HybridClock::default();
         assert_eq!(clock.stamp(UnixMillis(7)), Hlc(7 << 16));
         assert_eq!(clock.stamp(UnixMillis(7)), Hlc((7 << 16) + 1));
@@ -248,10 +251,11 @@ mod tests {
     }
 
     #[test]
-    fn cluster_time_follows_the_monotonic_clock_and_is_reported_only_when_trusted() {
+    fn cluster_time_follows_the_monotonic_clock_and_is_reported_to_peers_only_when_trusted() {
         let (clock, mono) = (HybridClock::default(), MonoMicros(2_000));
         clock.set_offset(5_000_000);
         assert_eq!(clock.at(mono), Now { mono, wall: UnixMillis(5_002) });
+        // One microsecond corresponds to 65 steps of the 16-bit counter.
         assert_eq!(clock.stamp_at(clock.at(MonoMicros(2_750))), Hlc((5_002 << 16) + 750 * 65));
         assert_eq!(clock.reading(mono, 7), ClockReading { wall_us: 7, agreed_time_us: Some(5_002_000) });
         clock.set_trusted(false);
@@ -280,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn drift_is_measured_from_the_majority_hlc_and_past_timestamps_are_accepted() {
+    fn drift_is_measured_from_the_hlc_of_a_majority_and_timestamps_behind_the_clock_are_accepted() {
         let (clock, cluster_time) = (HybridClock::new(500), UnixMillis(1_000));
         clock.set_majority_hlc(Hlc::from_millis(9_000));
         assert!(clock.observe(Hlc::from_millis(9_501), cluster_time).is_err());
@@ -290,7 +294,7 @@ mod tests {
         assert_eq!(
             clock.observe(Hlc::from_millis(9_400), cluster_time),
             Ok(()),
-            "a past timestamp does not advance the clock"
+            "a timestamp that the clock has already passed is accepted"
         );
         assert_eq!(clock.now(), Hlc::from_millis(9_500));
     }

@@ -8,9 +8,9 @@
 //! sample. This is Redis's method (`evict.c`, `maxmemory-samples 5`) with larger samples.
 //!
 //! A node evicts only keys for which it is the primary, and an eviction deletes the key on all replicas. A
-//! node therefore frees only its share of its excess data, in proportion to the size of those keys. The rest
-//! is freed by the primaries of the other keys that it stores. Unlike in Redis, writes never wait for
-//! eviction.
+//! node therefore frees only a share of its excess data: if the keys for which it is the primary make up a
+//! third of its data, it frees a third of the excess. The primaries of its other keys free the remainder.
+//! Unlike in Redis, writes never wait for eviction.
 //!
 //! This is a state machine. The shell calls [`step`](Evictor::step), reads the requested page from the store,
 //! passes the result to [`on_measured`](Evictor::on_measured), and reports the deleted victims to
@@ -24,10 +24,11 @@ use crate::time::{MonoMicros, Now};
 
 /// One in this many sampled keys is evicted, or more if the excess is large.
 const SAMPLES_PER_VICTIM: u64 = 5;
-/// A round evicts until `limit / HEADROOM_DIVISOR` bytes are free.
+/// A round evicts keys until the data is `limit / HEADROOM_DIVISOR` bytes below the limit.
 const HEADROOM_DIVISOR: u64 = 10;
-/// Writes trigger an early round only once `limit / WRITE_TRIGGER_DIVISOR` bytes have been written since the
-/// start of the last round, even if less space than that was left below the limit.
+/// A round starts early once the bytes written since the start of the last round exceed the space that was
+/// left below the limit. So that rounds do not run constantly when little space is left, those bytes must
+/// also exceed `limit / WRITE_TRIGGER_DIVISOR`.
 const WRITE_TRIGGER_DIVISOR: u64 = 32;
 /// Number of keys that one step reads. Reading that many takes a few milliseconds.
 const STEP_KEYS: usize = 4_096;
@@ -56,7 +57,7 @@ pub enum EvictionPolicy {
     #[default]
     NoEviction,
     AllKeys(EvictionOrder),
-    /// Evict only keys with an expiry. If there are none, reject writes.
+    /// Evict only keys with an expiry. If the keys without an expiry exceed the limit, reject writes.
     Volatile(EvictionOrder),
 }
 
@@ -114,13 +115,14 @@ impl EvictionPolicy {
     }
 }
 
-/// The eviction settings.
+/// The limit on the size of a node's data, and the settings that determine how the limit is enforced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DataLimit {
     /// Maximum total size of a node's keys, in bytes; 0 means no limit.
     pub bytes: u64,
     pub policy: EvictionPolicy,
-    /// Number of client databases. Keys in databases from this index up are internal and never evicted.
+    /// Number of client databases. Databases with this index or a higher one are internal, and their keys are
+    /// never evicted.
     pub databases: usize,
     /// Memory for tracking when and how often keys are read, in bytes.
     pub access_tracking_bytes: usize,
@@ -133,8 +135,8 @@ pub struct EvictionStatus {
     pub bytes: u64,
     /// Number of keys that this node has evicted since it started. Each was deleted on all of its replicas.
     pub evicted: u64,
-    /// Whether the total size of the keys that the policy cannot evict exceeds the limit. If so, clients may
-    /// not add data.
+    /// Whether writes that add data must be rejected, because the total size of the keys that the policy
+    /// cannot evict exceeds the limit.
     pub is_over_limit: bool,
 }
 
@@ -145,7 +147,7 @@ pub struct Evictor {
     round: Option<Round>,
     /// Whether a step, or the deletion of its victims, is in progress.
     is_waiting: bool,
-    /// The ring position at which sampling resumes.
+    /// The position prefix (the first 32 bits of a ring position) at which sampling resumes.
     cursor: u64,
     /// The total number of bytes that the store had written when the last round started.
     written_at_round_start: u64,
@@ -162,17 +164,17 @@ struct Round {
     started_at: MonoMicros,
     /// The slots for which this node is the primary.
     primary_slots: SlotSet,
-    /// The ring position at which measuring resumes; `None` once all keys are measured and sampling has
+    /// The position prefix at which measuring resumes; `None` once all keys are measured and sampling has
     /// started.
     measure_cursor: Option<u64>,
     /// Total size of the keys measured so far.
     bytes: u64,
-    /// The part of `bytes` that belongs to keys in `primary_slots`.
+    /// The part of `total_bytes` that belongs to keys in `primary_slots`.
     primary_bytes: u64,
-    /// The part of `bytes` that belongs to keys without an expiry.
+    /// The part of `total_bytes` that belongs to keys without an expiry.
     persistent_bytes: u64,
-    /// How far the sampling cursor has advanced in this round, counted in 32-bit prefixes of ring positions.
-    /// A full pass around the ring is [`PREFIX_END`] prefixes.
+    /// How far the sampling cursor has advanced in this round, counted in position prefixes. A full pass
+    /// around the ring is [`PREFIX_END`] prefixes.
     prefixes_scanned: u64,
     /// Total size of this round's victims.
     freed_bytes: u64,
@@ -226,9 +228,9 @@ impl Evictor {
         })
     }
 
-    /// Handles the result of a step (`None` if it failed) and returns the keys to evict. If there are any,
-    /// the evictor waits for [`on_evicted`](Evictor::on_evicted). `limit` is the current limit: if it changed
-    /// during the round, nothing is evicted.
+    /// Handles the `page` that a step has read (`None` if the read failed) and returns the keys to evict. If
+    /// there are any, the evictor waits for [`on_evicted`](Evictor::on_evicted). `limit` is the current
+    /// limit: if it changed during the round, nothing is evicted.
     pub fn on_measured(
         &mut self,
         now: MonoMicros,
@@ -311,8 +313,8 @@ impl Round {
         samples.sort_by_key(|sample| limit.policy.rank(sample));
         let default_quota =
             samples.iter().map(|sample| sample.bytes).sum::<u64>().div_ceil(SAMPLES_PER_VICTIM);
-        // Evict more than `default_quota` bytes from this page if, at that rate, one pass around the ring
-        // would not free this node's share.
+        // Normally, `default_quota_bytes` are evicted from this page. Evict more if a full pass around the
+        // ring at that rate would not free this node's share of the excess.
         let freed_target = bytes_to_free.min(
             self.freed_bytes + default_quota.max(scale(bytes_to_free, sampled_bytes, self.primary_bytes)),
         );

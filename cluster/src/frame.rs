@@ -1,21 +1,21 @@
 //! Message framing on peer connections.
 //!
 //! ```text
-//! length after the header: u32 | kind: u8 | flags: u8 | sender's hybrid logical clock: u64 | payload
+//! payload length: u32 | kind: u8 | flags: u8 | sender's hybrid logical clock: u64 | payload
 //! ```
 //! All integers are little-endian. A message of up to [`FRAME_BYTES_MAX`] bytes is a single frame, and is
-//! decoded in the read buffer without being copied. A larger message is split into chunks, each a frame with
-//! the `CHUNK` flag whose payload begins with
+//! decoded in the read buffer without being copied. A larger message is split into chunks. Each chunk is a
+//! frame with the flag `FLAG_CHUNK`. The payload of a chunk begins with
 //!
 //! ```text
-//! stream: u32 | [total message bytes: u64, in the first chunk only]
+//! stream ID: u32 | [total message bytes: u64, in the first chunk only]
 //! ```
-//! `stream` identifies the message to which the chunk belongs. Chunks of several messages may interleave with
-//! each other and with single-frame messages, so that a 512 MB value causes no head-of-line blocking. A
+//! The stream ID identifies the message to which the chunk belongs. Chunks of several messages may interleave
+//! with each other and with single-frame messages, so that a 512 MB value causes no head-of-line blocking. A
 //! chunked message is *open* from its first chunk until its last. The receiver limits the number of open
 //! messages, and the sum of the sizes that their first chunks announce. The largest open message is not
-//! counted in that sum, so a single message may exceed the limit on the sum. The sender observes the same
-//! limits ([`FrameWriter::begin`]), so only a faulty or hostile peer exceeds them.
+//! counted in that sum, so that one message may be larger than the limit on the sum. The sender obeys the
+//! same limits ([`FrameWriter::can_begin`]), so only a faulty or hostile peer exceeds them.
 //!
 //! `kind` is the type of the [message](crate::message). This module does not interpret it.
 
@@ -38,10 +38,13 @@ pub const CONCURRENT_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Growing the buffer when most of the message has arrived would briefly hold two copies of that data.
 const PREALLOCATE_DIVISOR: usize = 8;
 
+/// Marks a frame as a chunk of a larger message.
 const CHUNK: u8 = 1;
+/// Marks the first chunk of a message.
 const FIRST: u8 = 2;
+/// Marks the last chunk of a message.
 const LAST: u8 = 4;
-/// Combined size of the two fields that begin a first chunk: the stream number and the total message size.
+/// Combined size of the two fields that begin a first chunk: the stream ID and the total message size.
 const CHUNK_HEADER_BYTES: usize = 12;
 
 /// The limits for one direction of a link. Both ends must use the same values.
@@ -56,7 +59,8 @@ pub struct FrameLimits {
 }
 
 impl FrameLimits {
-    /// Whether a message of `total` bytes may be opened, given the sizes of the `open` messages.
+    /// Whether a message of `total_bytes` bytes may be opened. `open_sizes` are the sizes of the messages
+    /// that are already open.
     fn can_open(&self, open: impl Iterator<Item = usize> + Clone, total: usize) -> bool {
         let largest = open.clone().max().unwrap_or(0).max(total);
         let total_open_bytes = open.clone().sum::<usize>() + total;
@@ -110,8 +114,8 @@ pub struct FrameWriter {
     open: Vec<usize>,
 }
 
-/// An outgoing chunked message, written by repeated calls to [`FrameWriter::write_chunk`]. The buffer that
-/// holds its body may be shared with messages on other links.
+/// An outgoing chunked message, written by repeated calls to [`FrameWriter::write_chunk`]. Its payload is
+/// `head` followed by `body`. The buffer that holds `body` may be shared with messages on other links.
 #[derive(Debug)]
 pub struct ChunkedMessage<B> {
     kind: u8,
@@ -154,18 +158,18 @@ impl FrameWriter {
         parts.iter().for_each(|part| outbox.extend_from_slice(part));
     }
 
-    /// Whether a message of `total` bytes needs chunks.
+    /// Whether a message of `total_bytes` bytes needs chunks.
     pub const fn needs_chunks(total: usize) -> bool {
         total > FRAME_BYTES_MAX
     }
 
-    /// Whether a message of `total` bytes is within the link's size limit.
+    /// Whether a message of `total_bytes` bytes is within the link's size limit.
     pub fn is_within_limit(&self, total: usize) -> bool {
         total <= self.limits.message_bytes_max
     }
 
-    /// Whether a chunked message of `total` bytes may [begin](FrameWriter::begin) now. If not, retry after
-    /// another message has finished.
+    /// Whether a chunked message of `total_bytes` bytes may [begin](FrameWriter::begin) now. If not, retry
+    /// after another message has finished.
     pub fn can_begin(&self, total: usize) -> bool {
         self.limits.can_open(self.open.iter().copied(), total)
     }
@@ -211,7 +215,7 @@ fn write_header(payload_bytes: usize, kind: u8, flags: u8, hlc: Hlc, outbox: &mu
     outbox.extend_from_slice(&hlc.0.to_le_bytes());
 }
 
-/// Appends the header of the chunk at offset `sent` in a message of `total` bytes. Returns the number of
+/// Appends the header of the chunk at `offset` in a message of `total_bytes` bytes. Returns the number of
 /// message bytes that the chunk carries.
 fn write_chunk_header(
     kind: u8,
@@ -238,7 +242,8 @@ fn write_chunk_header(
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IncomingMessage<'a> {
     pub kind: u8,
-    /// The sender's clock when it wrote the frame, or the last frame of a chunked message.
+    /// The time on the sender's clock when it wrote the frame. For a chunked message, this is the time in the
+    /// last chunk.
     pub hlc: Hlc,
     /// The payload: a slice of the read buffer, or the reassembled chunks of a large message.
     pub payload: Cow<'a, [u8]>,
@@ -250,10 +255,10 @@ pub struct Reassembled<'a> {
     /// Number of input bytes consumed. It can be positive even if `message` is `None`, because chunks are
     /// consumed as they arrive.
     pub consumed: usize,
-    /// The message, or `None` if the bytes after `consumed` are an unfinished frame.
+    /// The message, or `None` if the input ends before a message is complete.
     pub message: Option<IncomingMessage<'a>>,
-    /// A lower bound on the size of the unfinished frame that starts at `consumed`, at most
-    /// [`FRAME_HEADER_BYTES`] + [`FRAME_BYTES_MAX`]. Zero if there is a message.
+    /// How many bytes of input, counted from `consumed_bytes`, are needed before decoding can continue. This
+    /// is at most [`FRAME_HEADER_BYTES`] + [`FRAME_BYTES_MAX`], and is zero if there is a message.
     pub needed: usize,
 }
 
@@ -340,6 +345,7 @@ impl Reassembler {
         Ok(Some(IncomingMessage { kind: complete.kind, hlc: frame.hlc, payload: Cow::Owned(complete.bytes) }))
     }
 
+    /// Opens a chunked message whose first chunk has announced a size of `total_bytes`.
     fn open(&mut self, stream: u32, kind: u8, total: u64) -> Result<(), FrameError> {
         let allowed = self.limits.message_bytes_max;
         let total = usize::try_from(total)

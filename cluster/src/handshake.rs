@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! dialer → acceptor   HELLO      identity, supported protocol versions, nonce
-//! dialer ← acceptor   CHALLENGE  chosen version, the dialer's last known incarnation, identity, nonce
-//! dialer → acceptor   PROOF      the acceptor's last known incarnation,
+//! dialer ← acceptor   CHALLENGE  chosen version, last seen incarnation of the dialer, identity, nonce
+//! dialer → acceptor   PROOF      last seen incarnation of the acceptor,
 //!                                HMAC-SHA256(secret, label ‖ 1 ‖ transcript)
 //! dialer ← acceptor   WELCOME    HMAC-SHA256(secret, label ‖ 2 ‖ transcript)
 //!                  or TAKEN      HMAC-SHA256(secret, label ‖ 3 ‖ transcript): the dialer's ID is in use
@@ -15,10 +15,10 @@
 //! This is mutual challenge-response authentication as in ISO/IEC 9798-4 (three passes with a keyed check
 //! value). Each proof (HMAC) covers the sender's role, so an attacker cannot reflect a proof back to its
 //! sender. It also covers the transcript of all earlier messages, so nonces, IDs, names and version ranges
-//! cannot be altered in transit. The dialer proves first, so an attacker that merely connects to the port
-//! gets no material for guessing the secret. Proofs are compared in constant time (by the `hmac` crate). If
-//! no secret is configured, the HMAC key is empty and the proof is worthless. In that case, a node either
-//! listens only on the loopback interface or authenticates its peers by their TLS certificates.
+//! cannot be altered in transit. The dialer sends its proof first, so an attacker that merely connects to the
+//! port gets no material for guessing the secret. Proofs are compared in constant time (by the `hmac` crate).
+//! If no secret is configured, the HMAC key is empty and anyone can compute a valid proof. In that case, a
+//! node either listens only on the loopback interface or authenticates its peers by their TLS certificates.
 //!
 //! The handshake authenticates the endpoints but does not encrypt the connection. For encryption, run it over
 //! TLS.
@@ -31,9 +31,10 @@
 //! node ID, it replies with TAKEN, and the dialer exits. If the two processes connect to each other, the one
 //! that started later exits.
 //!
-//! **Stale data directories.** Each side tells the other which of the other's
-//! [incarnations](crate::incarnation) it saw last. If a node has no record of that incarnation, it is running
-//! on an older copy of its data directory. The handshake reveals this before the node receives any request.
+//! **Stale data directories.** Every start of a node has its own [incarnation number](crate::incarnation).
+//! Each side reports the latest incarnation of its peer that it has seen. If the peer has no record of that
+//! incarnation, the peer is running on an older copy of its data directory. The handshake reveals this before
+//! that peer receives any request.
 //!
 //! Each message is `"GYRE\n" | type: u8 | payload length: u16 | payload`, little-endian and at most
 //! [`HANDSHAKE_BYTES_MAX`] in total. After the last message, the connection carries [frames](crate::frame).
@@ -86,12 +87,12 @@ impl fmt::Debug for ClusterSecret {
 pub struct NodeIdentity {
     /// The configured cluster name, at most [`CLUSTER_NAME_BYTES_MAX`] bytes long.
     pub cluster_name: String,
-    /// The ID of the node's cluster, or 0 while the node is fresh (has not joined one).
+    /// The ID of the node's cluster, or 0 if the node has not joined a cluster yet.
     pub cluster_id: u128,
     pub node: NodeId,
     pub incarnation: u64,
-    /// A random number chosen at process start. If the peer has this node's ID, the number tells whether this
-    /// process has connected to itself or to another process.
+    /// A random number chosen at process start. If the peer has this node's ID, this number tells whether the
+    /// process has connected to itself or to a second process with the same node ID.
     pub instance: u128,
     /// The process's uptime, in milliseconds.
     pub uptime_ms: u64,
@@ -112,8 +113,8 @@ pub struct AuthenticatedPeer {
     pub last_seen_incarnation: u64,
 }
 
-/// Returns the number of the local worker that handles a link opened by the peer's worker number `worker`.
-/// `workers` is the number of local workers that serve clients.
+/// Returns the number of the local worker that handles a link opened by the peer's worker with the number
+/// `peer_worker`. `worker_count` is the number of local workers that serve clients.
 ///
 /// If two nodes have the same number of workers, the links that they open to each other join the same pairs
 /// of workers, so a worker exchanges all of its requests and replies with one worker of the peer. A control
@@ -126,7 +127,7 @@ pub fn partner_worker(worker: u16, workers: u16) -> u16 {
 /// Why a handshake failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HandshakeError {
-    /// The secrets differ, or only one side has one.
+    /// The two sides have different secrets, or only one side has a secret.
     #[error(
         "the peer does not know our cluster secret: cluster-secret (or requirepass, if cluster-secret is not set) must be the same on all nodes"
     )]
@@ -155,8 +156,8 @@ pub enum HandshakeError {
     /// The node has connected to itself, which happens when it is one of its own seeds.
     #[error("the peer is this node itself")]
     SelfConnection,
-    /// Another process has this node's ID, and either it is already connected to the cluster or it started
-    /// before this process. This process must exit.
+    /// Another process has this node's ID. That process is either already connected to the cluster, or
+    /// started before this process. This process must exit.
     #[error(
         "another process runs as node {id} and started before this one, so this data directory is a copy. To test a \
          backup, start this node with --new-cluster, which creates a separate cluster"
@@ -193,13 +194,14 @@ impl From<Malformed> for HandshakeError {
 pub struct HandshakeProgress {
     /// Number of input bytes consumed.
     pub consumed: usize,
-    /// The peer, once it is authenticated. The bytes after `consumed` are then frames.
+    /// The peer, once it is authenticated. The remaining input, after the first `consumed` bytes, then
+    /// consists of [frames](crate::frame).
     pub peer: Option<AuthenticatedPeer>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// The acceptor's initial state. `workers` is the number of its workers that serve clients.
+    /// The acceptor's initial state. `worker_count` is the number of its workers that serve clients.
     AwaitingHello {
         workers: u16,
     },
@@ -212,8 +214,8 @@ enum State {
 /// The state machine of one side of a handshake.
 ///
 /// Feed it the received bytes, and send whatever it appends to `out`, even after an error. The acceptor sends
-/// the final message: once the peer is authenticated, the caller must either [accept](Handshake::welcome) or
-/// [reject](Handshake::reject) it.
+/// the final message: once it has authenticated the dialer, its caller must call either
+/// [`Handshake::welcome`] or [`Handshake::reject`].
 #[derive(Debug)]
 pub struct Handshake {
     own: Introduction,
@@ -245,15 +247,15 @@ impl Handshake {
         handshake
     }
 
-    /// Starts the handshake of an incoming connection. `workers` is the number of local workers that serve
-    /// clients, which [`partner_worker`] needs to assign the connection to a worker. `nonce` must be fresh
+    /// Starts the handshake of an incoming connection. `worker_count` is the number of local workers that
+    /// serve clients. [`partner_worker`] uses it to assign the connection to a worker. `nonce` must be fresh
     /// random bytes.
     pub fn accept(own: &NodeIdentity, workers: u16, secret: &ClusterSecret, nonce: Nonce) -> Handshake {
         Handshake::new(own, 0, secret, nonce, State::AwaitingHello { workers })
     }
 
-    /// Lets a dialer authenticate to this acceptor with either the acceptor's own secret or the secret
-    /// `other`. An empty `other` is ignored.
+    /// Lets a dialer authenticate to this acceptor with either the acceptor's own secret or `alternate`. If
+    /// `alternate` is empty, it is ignored.
     #[must_use]
     pub fn with_alternate_secret(self, other: ClusterSecret) -> Handshake {
         Handshake { alternate_secret: (!other.0.is_empty()).then_some(other), ..self }
@@ -275,10 +277,12 @@ impl Handshake {
     }
 
     /// Processes `input`, which must start after the bytes that the previous call consumed, and appends
-    /// replies to `out`. `known_incarnation` returns the latest known incarnation of a node, or 0 if none.
+    /// replies to `out`. `known_incarnation` returns the latest incarnation of a given node that this node
+    /// has seen, or 0 if it has seen none.
     ///
     /// # Errors
-    /// [`HandshakeError`]: send the contents of `out` and close the connection. Every later call also fails.
+    /// After any [`HandshakeError`], the caller must send the contents of `out` and close the connection.
+    /// Every later call also fails.
     pub fn receive(
         &mut self,
         input: &[u8],
@@ -300,13 +304,13 @@ impl Handshake {
         Ok(HandshakeProgress { consumed, peer: None })
     }
 
-    /// The node ID that the remote end claims, once received. It is unauthenticated until the handshake
-    /// completes.
+    /// The node ID that the remote end claims to have, or `None` if it has not arrived yet. The ID is
+    /// unauthenticated until the handshake completes.
     pub fn claimed_node_id(&self) -> Option<NodeId> {
         self.peer.as_ref().map(|peer| peer.identity.node)
     }
 
-    /// Accepts the dialer by appending the final message, WELCOME, to `out`.
+    /// Admits the dialer by appending the final message, WELCOME, to `out`.
     pub fn welcome(&self, out: &mut Vec<u8>) {
         put_message(WELCOME, &self.proof(Role::Acceptor).finalize().into_bytes(), out);
     }

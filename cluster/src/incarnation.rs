@@ -1,8 +1,8 @@
 //! A node's incarnation history, stored in its data directory to detect stale copies of the directory.
 //!
 //! Each process start gets an *incarnation* number, which exceeds the previous one by a random step. Two
-//! copies of one directory therefore do not start with the same incarnation. Peers remember a node's latest
-//! incarnation and send it in every [handshake](crate::handshake).
+//! copies of one directory are therefore very unlikely to start with the same incarnation. Peers remember a
+//! node's latest incarnation and send it in every [handshake](crate::handshake).
 //!
 //! If a directory's history lacks that incarnation, the directory is stale: another process, possibly on
 //! another machine, has run as this node, and may have acknowledged writes that this directory lacks. The
@@ -18,8 +18,8 @@ use crate::wire::Malformed;
 /// had no contact with this node since before the oldest recorded start.
 pub const INCARNATIONS_MAX: usize = 1_024;
 
-/// The incarnations that a data directory has recorded, in ascending order. The last belongs to the running
-/// process.
+/// The incarnations that a data directory has recorded, in ascending order. The last one belongs to the
+/// running process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IncarnationHistory(Vec<u64>);
 
@@ -35,16 +35,17 @@ impl IncarnationHistory {
         self.0.first().is_none_or(|first| incarnation < *first) || self.0.binary_search(&incarnation).is_ok()
     }
 
-    /// Records a new process start. `random` must be freshly generated.
+    /// Records a new process start. The incarnation increases by `random_step` plus one. `random_step` must
+    /// be a newly generated random number.
     pub fn record_start(&mut self, random: u32) {
         self.0.push(next_incarnation(self.current(), random));
         let excess = self.0.len().saturating_sub(INCARNATIONS_MAX);
         self.0.drain(..excess);
     }
 
-    /// Switches to an incarnation higher than both the current one and `other`, an incarnation that a peer
-    /// has reported but that is not in the history. The history is discarded, since anti-entropy will verify
-    /// all data.
+    /// Switches to an incarnation higher than both the current one and `unknown_incarnation`, which a peer
+    /// has reported but which is not in the history. The old history is no longer needed and is discarded,
+    /// because anti-entropy will verify all of the node's data.
     pub fn advance_past(&mut self, other: u64, random: u32) {
         self.0 = vec![next_incarnation(self.current().max(other), random)];
     }
@@ -97,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn after_advance_past_the_previous_and_the_unknown_incarnation_are_both_older_and_known() {
+    fn advancing_past_an_unknown_incarnation_makes_it_count_as_known_and_selects_a_higher_one() {
         for other in [1, 1_000] {
             let mut history = history_after(2);
             let before = history.current();

@@ -9,6 +9,7 @@ const INLINE_BYTES: usize = 62;
 #[derive(Clone, Debug)]
 pub struct KeyBuf {
     db: u8,
+    /// The key's position on the ring.
     position: u64,
     bytes: KeyBytes,
     projection: ProjectionBuf,

@@ -18,8 +18,8 @@ pub enum Consistency {
 }
 
 impl Consistency {
-    /// The number of replies required. `replicas` is the length of the preference list, including down nodes,
-    /// so that at most one side of a network partition can have a majority.
+    /// The number of replies required. `replica_count` is the length of the preference list. It includes the
+    /// nodes that are down, so that at most one side of a network partition can have a majority.
     #[must_use]
     pub const fn needed(self, replicas: usize) -> usize {
         match self {
@@ -74,7 +74,7 @@ pub enum QuorumMode {
     /// (Dynamo, section 4.6).
     #[default]
     Sloppy,
-    /// Only replicas count.
+    /// Only replies from the key's own replicas count.
     Strict,
 }
 
@@ -95,7 +95,7 @@ impl QuorumMode {
 pub struct Level {
     /// How many replicas must reply.
     pub consistency: Consistency,
-    /// Whether fallbacks count.
+    /// Whether replies from fallbacks count toward the quorum.
     pub quorum_mode: QuorumMode,
 }
 
@@ -157,7 +157,7 @@ pub enum QuorumStatus {
 ///
 /// Replicas are identified by their index in the key's preference list, which has at most eight entries. A
 /// consistency level normally needs one set. During a ring transition it needs a joint quorum: one set for
-/// the old owners and one for the new, which may overlap.
+/// the old owners and one for the new owners. The two sets may overlap.
 ///
 /// Duplicate replies count once. A replica that was recorded as failed may still acknowledge later. Once a
 /// replica has acknowledged, a failure reported for it is ignored.
@@ -166,7 +166,9 @@ pub struct Quorum {
     /// Each set is a pair: a bitmask of replica indexes, and the number of acknowledgments required from
     /// those replicas.
     sets: [(u8, u8); 2],
+    /// Bitmask of the replicas that have acknowledged.
     acked: u8,
+    /// Bitmask of the replicas that have failed and have not acknowledged since.
     failed: u8,
 }
 
@@ -235,7 +237,8 @@ impl Quorum {
         self.mask() & !self.acked == 0
     }
 
-    /// The number of acknowledgments required. For a joint quorum, it is the larger of the two sets' numbers.
+    /// The number of acknowledgments required. For a joint quorum, this is the number for the set that
+    /// requires more acknowledgments.
     #[must_use]
     pub fn needed(&self) -> usize {
         self.sets.iter().map(|(_, needed)| usize::from(*needed)).max().unwrap_or_default()

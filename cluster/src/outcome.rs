@@ -15,7 +15,7 @@ pub enum Outcome {
     /// The result of a read: the newest record, which may be absent, deleted or expired (see
     /// [`Record::view`]).
     Record(Record),
-    /// A read-modify-write succeeded.
+    /// A read-modify-write succeeded, whether or not it changed the key.
     Modified(RmwReply),
     /// A read-modify-write could not be applied to the value that it read, for example because `INCR` found a
     /// value that is not an integer, or because the result would overflow. Nothing was written.
@@ -26,12 +26,13 @@ pub enum Outcome {
     /// because other transactions had locked its keys.
     Stale {
         /// The ID to pass to [`Coordinator::commit`](crate::coordinator::Coordinator::commit) with the next
-        /// attempt. The locks that the aborted attempt holds stay reserved for this ID for a while, and the
-        /// next attempt keeps the transaction's priority over transactions that started later. A caller that
-        /// does not want to retry releases the locks by committing an empty transaction with this ID.
+        /// attempt. Any locks that the aborted attempt still holds stay reserved for this ID for a limited
+        /// time. The ID also preserves the transaction's age, which gives it priority over younger
+        /// transactions in lock conflicts. A caller that does not want to retry releases the locks by
+        /// committing an empty transaction with this ID.
         retry_id: RequestId,
-        /// Whether other replicas may have newer rows than this node. If so, the next attempt must read its
-        /// keys at the client's consistency level, instead of from a single replica.
+        /// Whether the next attempt must read its keys at the client's consistency level, instead of from a
+        /// single replica. That is necessary if other replicas may have newer rows than this node.
         is_behind: bool,
     },
     /// One page of a scan.
@@ -49,8 +50,8 @@ pub enum Outcome {
     Counted(Vec<KeyCount>),
     /// The state of each replica of a key, in preference list order (`GYRE REPLICAS`).
     Replicas(Vec<(NodeId, ReplicaState)>),
-    /// Hinted handoff has sent this record to the replica that had missed a write, and that replica has
-    /// stored it. An absent record means that this node had no rows of the key to send.
+    /// A hint has been replayed: hinted handoff has sent this record to the replica that had missed a write,
+    /// and that replica has stored it. An absent record means that this node had no rows of the key to send.
     Replayed(Record),
     /// Each node's reply to [`Coordinator::send_rpc`](crate::coordinator::Coordinator::send_rpc).
     RpcReplies(Vec<(NodeId, Vec<u8>)>),

@@ -5,13 +5,13 @@
 //! hashes to a slot in the same way as a key does, and the replicas of that slot are called the replicas of
 //! the channel. A node announces how many of its clients subscribe to a channel only to the channel's
 //! replicas. It announces pattern subscriptions to all nodes. A published message therefore goes to one
-//! replica of its channel, and from there once to each node that has a subscriber, regardless of the cluster
-//! size.
+//! replica of its channel, which forwards one copy to each node that has a subscriber. The number of copies
+//! does not depend on the cluster size.
 //!
 //! An announcement states by how much a subscriber count has changed. Each worker announces the changes of
 //! its own clients, in order, over its own link to the other node. After a reconnect or a ring change, the
 //! worker announces all subscriptions of its clients again, which is called a *resync*. Until all workers of
-//! a node have completed their resync, a replica may not know all subscribers on that node. The replica
+//! a node have completed their resync, a replica might not know all subscribers on that node. The replica
 //! therefore forwards every published message to that node, so that no subscriber misses one.
 
 mod local;
@@ -40,11 +40,11 @@ pub type ChannelName = Arc<[u8]>;
 /// The kind of a subscription. Each kind is a separate namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SubscriptionKind {
-    /// `SUBSCRIBE`, `PUBLISH`.
+    /// A subscription to an ordinary channel (`SUBSCRIBE`, `PUBLISH`).
     Channel,
-    /// `PSUBSCRIBE`: all channels that match a pattern.
+    /// A subscription to all channels that match a pattern (`PSUBSCRIBE`).
     Pattern,
-    /// `SSUBSCRIBE`, `SPUBLISH`.
+    /// A subscription to a shard channel (`SSUBSCRIBE`, `SPUBLISH`).
     Shard,
 }
 
@@ -77,8 +77,8 @@ impl<T> ByKind<T> {
 /// The channel or pattern of a subscription, in the form in which it is announced to other nodes.
 ///
 /// A channel is announced as a hash of its name. That is enough, because a node compares the full name before
-/// it delivers a message to its clients. If two hashes collide, a node without subscribers receives the
-/// message and drops it.
+/// it delivers a message to its clients. If the hashes of two channels collide, the only effect is that a
+/// node may receive a message for which it has no subscribers. That node drops the message.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Topic {
     /// The hash of a channel name. For a shard channel, the bits of the hash are inverted, to distinguish the
@@ -250,9 +250,9 @@ impl PubSubRouter {
         self.local.count(kind, name) + self.remote.count(&Topic::new(kind, name))
     }
 
-    /// Announces all subscriptions of one worker's clients to node `to` again (a resync). `worker` is the
-    /// index of that worker, `workers` is the number of workers on this node, and `is_on_worker` selects the
-    /// worker's clients.
+    /// Announces all subscriptions of one worker's clients to node `to` again (a resync). `worker_index`
+    /// identifies that worker, `worker_count` is the number of workers on this node, and `is_on_worker`
+    /// selects the worker's clients.
     ///
     /// `send` returns `false` if a message cannot be sent. The resync then stops. The receiving node
     /// continues to treat this node's subscriptions as unknown, and therefore forwards every published

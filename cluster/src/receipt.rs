@@ -1,5 +1,5 @@
-//! Write receipts, on which `WAIT` is built. A receipt states how many nodes have acknowledged a write so
-//! far, and which worker can be asked for an updated count.
+//! Receipts for writes, which are used to implement `WAIT`. A receipt states how many nodes have acknowledged
+//! a write so far, and which worker can be asked for an updated count.
 //!
 //! The outcome of every write comes with a receipt. If the write was forwarded to another node, that node
 //! sends the receipt back with its reply. Each worker keeps a *ledger*: a table with the acknowledgment
@@ -14,8 +14,8 @@ use crate::wire::{Malformed, Reader, put_option};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LedgerId {
     pub node: NodeId,
-    /// Identifies the process. The entries of a ledger are numbered from zero again after a restart, so
-    /// without this field an old receipt could refer to the entry of a new write.
+    /// Identifies the process. After a restart, the entries of a ledger are numbered from zero again. Without
+    /// this field, a receipt from before the restart could refer to the entry of an unrelated, newer write.
     pub process: u64,
     pub worker: u16,
 }
@@ -33,7 +33,7 @@ pub struct LedgerRange {
 pub struct Receipt {
     /// At least this many nodes, fallbacks included, have acknowledged each row of each write.
     pub acked: u8,
-    /// The ledger entries that track further acknowledgments; `None` if `acked` is final.
+    /// The ledger entries that track further acknowledgments; `None` if `ack_count` is final.
     pub pending: Option<LedgerRange>,
 }
 
@@ -67,7 +67,7 @@ impl Receipt {
         Receipt { acked: self.acked.min(other.acked), pending }
     }
 
-    /// Appends the encoded receipt to `out`: `acked`, and then, if the receipt is pending, the ledger ID
+    /// Appends the encoded receipt to `out`: `ack_count`, and then, if the receipt is pending, the ledger ID
     /// (node, process and worker) and the first and last entry numbers.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(self.acked);

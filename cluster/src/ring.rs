@@ -6,10 +6,10 @@
 //! clockwise to the end of the slot that it falls in, so each slot has exactly one preference list and
 //! routing is an array lookup.
 //!
-//! Vnodes in the same slot are ordered by their full 128-bit tokens, then by node ID. If they were ordered by
-//! node ID alone, the node with the lowest ID would always come first in such a slot. In a measurement with
-//! that ordering, the busiest of 50 nodes was the primary of 1.33 times as many slots as the average node,
-//! compared with 1.19 times when vnodes are ordered by token. In a cluster of 1,000 nodes, ordering by node
+//! Vnodes in the same slot are ordered by their full 128-bit tokens, then by node ID. Ordering them by node
+//! ID alone would favor nodes with low IDs, which would always come first in such a slot. In a measurement
+//! with 50 nodes, ordering by node ID made the busiest node the primary of 1.33 times as many slots as the
+//! average node. With ordering by token, that ratio was 1.19. In a cluster of 1,000 nodes, ordering by node
 //! ID left 406 nodes that were not the primary of any slot.
 //!
 //! Placement is rack-aware, like Cassandra's `NetworkTopologyStrategy`: a slot's preference list is built by
@@ -121,8 +121,8 @@ impl Ownership {
 /// A vnode: its token, and the index of its node in the sorted member list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Vnode {
-    /// The unrounded token. Its top 14 bits are the number of the slot that it falls in, which is the last
-    /// slot that the vnode covers.
+    /// The token, before it is rounded to the end of a slot. Its top 14 bits are the number of the slot that
+    /// it falls in, which is the last slot that the vnode covers.
     token: u128,
     member: u32,
 }
@@ -151,7 +151,7 @@ pub struct Ring {
     lists: Vec<NodeId>,
     /// The location of each list in `lists`.
     spans: Vec<Span>,
-    /// The number of owners per slot. See [`Ring::replicas_per_slot`].
+    /// See [`Ring::replicas_per_slot`].
     list_len: usize,
 }
 
@@ -163,8 +163,9 @@ struct Span {
     masks: OwnerMasks,
 }
 
-/// Two bitmasks that say which nodes of a preference list own the slot in the current ring, and which own it
-/// in the next ring. Bit `i` of a mask stands for the node at index `i` of the list.
+/// Two bitmasks that say which nodes of a preference list own the slot in the current ring (the *old*
+/// owners), and which own it in the next ring (the *new* owners). Bit `i` of a mask stands for the node at
+/// index `i` of the list.
 ///
 /// A request needs a quorum of `old` and, during a ring transition, also a quorum of `new`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -242,8 +243,8 @@ impl Ring {
         self.replicas(slot).contains(&node)
     }
 
-    /// The fallbacks for unreachable replicas of `slot`: all members that are not in the slot's preference
-    /// list, in clockwise order.
+    /// The nodes that can act as fallbacks for unreachable replicas of `slot`: all members that are not in
+    /// the slot's preference list, in clockwise order.
     pub fn fallbacks(&self, slot: Slot) -> impl Iterator<Item = NodeId> + '_ {
         let mut seen: BTreeSet<NodeId> = self.replicas(slot).iter().copied().collect();
         let count = self.members.len() - seen.len();
@@ -262,8 +263,8 @@ impl Ring {
         self.members.binary_search(&node).is_ok()
     }
 
-    /// The number of owners per slot: `min(replication factor, members)`. During a ring transition, it is the
-    /// smaller of the numbers in the current and the next ring.
+    /// The number of replicas per slot, not counting future owners: `min(replication factor, members)`.
+    /// During a ring transition, it is the smaller of the numbers in the current and the next ring.
     #[must_use]
     pub fn replicas_per_slot(&self) -> usize {
         self.list_len
@@ -297,7 +298,8 @@ impl Ring {
         owned
     }
 
-    /// Groups adjacent slots into ranges for as long as `is_same` holds for their preference lists.
+    /// Groups adjacent slots into ranges. A slot extends the current range if `belongs_to_range` returns true
+    /// for the preference list of the range's first slot and the slot's own preference list.
     fn group_slots(&self, is_same: impl Fn(&[NodeId], &[NodeId]) -> bool) -> Vec<SlotRange<'_>> {
         let mut ranges: Vec<SlotRange<'_>> = Vec::new();
         for slot in 0..SLOTS {
@@ -355,8 +357,8 @@ impl Ring {
 
     /// Computes the preference list of `slot`. Walking clockwise, it takes each node whose rack is not in the
     /// list yet, until the list has `racks_needed` racks. It then fills up the list with the other nodes in
-    /// clockwise order, starting with the nodes that it has skipped. `racks` holds the rack number of each
-    /// member.
+    /// clockwise order, starting with the nodes that it has skipped. `rack_numbers` holds the rack number of
+    /// each member.
     fn compute_list(&self, slot: Slot, racks: &[u32], racks_needed: usize) -> Vec<NodeId> {
         let (mut chosen, mut racks_seen, mut skipped) = (Vec::new(), Vec::new(), Vec::new());
         for (member, node) in self.walk(slot) {

@@ -34,10 +34,10 @@ pub const STEP_ENTRIES: usize = 64;
 pub const PAUSE_FACTOR_MAX: f64 = 9.0;
 /// The lag at which the sweeper stops pausing.
 pub const LAG_MAX: Duration = Duration::from_secs(600);
-/// Maximum pause. Without this limit, a step that an unresponsive disk has delayed would be followed by a
-/// very long pause.
+/// Maximum pause after a step. Without this limit, a step that took very long because the disk was
+/// unresponsive would be followed by an even longer pause.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Polling interval while a step is running.
+/// The delay that [`Sweeper::next_step_delay`] returns while a step is running.
 const RUNNING_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A step for the caller to run with [`gyre_storage::Store::sweep`] and report with
@@ -170,7 +170,8 @@ mod tests {
         Sweeper::new(SWEEP_INTERVAL_DEFAULT, DRIFT_MS, at(0).mono)
     }
 
-    /// The result of a step whose oldest entry expired `oldest` milliseconds after the start of the test.
+    /// The result of a step whose oldest entry expired `oldest_expiry_ms` milliseconds after the start of the
+    /// test.
     fn result(oldest: u64, has_more: bool) -> Option<SweepStep> {
         Some(SweepStep {
             due: 10,

@@ -2,17 +2,18 @@
 //!
 //! Merging two topologies keeps the [plan](Plan) with the higher epoch. A plan says which members own the
 //! ring and which ring transition is in progress, and the owners decide each plan by Paxos. For each member,
-//! merging keeps the newer [entry](Member), the newer [operator directive](Directive) (an operator's request
-//! to give the member a share of the ring, or to remove it) and the newer [expiry](MemberExpiry) (the record
-//! that tombstone GC has continued without the member). For each database, it keeps the greater flush
-//! version. Merging is therefore commutative, associative and idempotent: nodes that have received the same
-//! topologies agree, regardless of the order in which they received them.
+//! merging keeps the newer [entry](Member), the newer [directive](Directive) and the newer
+//! [expiry](MemberExpiry). A directive is an operator's request to give the member a share of the ring, or to
+//! remove the member. An expiry records that tombstone GC has continued without the member. For each
+//! database, merging keeps the greater flush version. Merging is therefore commutative, associative and
+//! idempotent: nodes that have received the same topologies agree, regardless of the order in which they
+//! received them.
 //!
 //! A topology is encoded as follows. [`Plan`] and [`Member`] describe the individual fields.
 //!
 //! ```text
 //! format: u8 = 4 | cluster id: u128 | cluster name: text
-//! epoch, routed_since: u64 | layout | transition: option of { phase: u8 | layout | dead owners: u16 × u64 }
+//! epoch, routing epoch: u64 | layout | transition: option of { phase: u8 | layout | dead owners: u16 × u64 }
 //!   layout: replication factor: u8 | owners: u16 × { id, disk_id: u64 | rack: option of text | vnodes: u32
 //!                                                  | token_source: u64 }
 //! members: u16 × { id, incarnation, revision, disk_id: u64 | client address | TLS port: u16 | peer address
@@ -78,7 +79,7 @@ pub struct Topology {
     pub expiries: BTreeMap<NodeId, MemberExpiry>,
 }
 
-/// The parts of a topology that a merge or update changed.
+/// The parts of a topology that a merge or update changed. Each field is `true` if that part changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TopologyChanges {
     /// A member's entry, such as its address or incarnation.
@@ -222,14 +223,15 @@ impl Topology {
     /// [`MemberState::Joining`]. An owner that has lost its disk is readmitted under a higher incarnation
     /// number. Repeating the call changes nothing.
     ///
-    /// A returning owner must present an incarnation higher than the recorded one. Otherwise nothing changes,
-    /// and the node can look up the recorded incarnation in the topology and try again with a higher one. The
-    /// node therefore never reuses an incarnation number from before it lost its disk.
+    /// The `member` entry of a returning owner must have a higher incarnation than the one that the topology
+    /// records. Otherwise nothing changes, and the node can look up the recorded incarnation in the topology
+    /// and try again with a higher one. The node therefore never reuses an incarnation number from before it
+    /// lost its disk.
     ///
     /// # Errors
     /// [`TopologyError::IdAlreadyUsed`] if a member with this ID has left, [`TopologyError::TooManyMembers`]
-    /// if there is no room for a new member, and [`TopologyError::InvalidMember`] if a field of `member` is
-    /// out of range.
+    /// if a new member would exceed [`MEMBERS_MAX`], and [`TopologyError::InvalidMember`] if a field of
+    /// `member` is out of range.
     pub fn admit(&mut self, member: &Member) -> Result<TopologyChanges, TopologyError> {
         let id = member.id;
         if !member.is_valid() {
@@ -251,9 +253,9 @@ impl Topology {
         Ok(changed)
     }
 
-    /// Replaces a member's entry with `current`, for example after the member's process has restarted. If the
-    /// entry changes but the incarnation does not, the entry's revision is incremented. The incarnation and
-    /// disk ID never decrease.
+    /// Replaces a member's entry with `new_entry`, for example after the member's process has restarted. If
+    /// the entry changes but the incarnation does not, the entry's revision is incremented. The incarnation
+    /// and disk ID never decrease.
     ///
     /// # Errors
     /// [`TopologyError::NotAMember`], [`TopologyError::InvalidMember`].

@@ -9,9 +9,9 @@
 //! sessions that serve those clients. Writes through other nodes are reported by the [control
 //! plane](crate::control), which polls all nodes for changed keys.
 //!
-//! A client that tracks prefixes (`BCAST`) is notified of the same write several times: once for each replica
-//! that stores the write. Notifying the client only when the first replica stores the write would not be
-//! enough, because the other replicas may still serve the old value at that point.
+//! A client that tracks prefixes (`BCAST`) is notified of the same write once for each replica that stores
+//! the write. One notification after the first replica has stored the write would not be enough: the client
+//! could then read the old value from another replica, and cache it again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -40,7 +40,7 @@ const UNCOUNTED_NAME_BYTES_MAX: usize = 128;
 /// the limit is reached, clients may not cache any further keys with such long names.
 const LONG_NAMES_BYTES_MAX: usize = 64 << 20;
 /// Stands in for the version of a write whose real version is not known. It is newer than any real version,
-/// so such a write invalidates every cached value of its key.
+/// so such a write invalidates every cached value of the written key.
 pub const UNKNOWN_VERSION: Version = Version { hlc: Hlc(u64::MAX), node: u64::MAX };
 
 /// Identifies a client connection, for client-side caching and for pub/sub. The caller assigns the IDs.
@@ -92,7 +92,7 @@ pub struct TrackingTable {
     /// The `BCAST` prefixes of each client. A client is notified of writes to every key that matches one of
     /// its prefixes, even if it has never read the key.
     prefixes: BTreeMap<ClientId, Vec<Vec<u8>>>,
-    /// The inverse of `prefixes`, so that a write need not be compared with every prefix.
+    /// The inverse of `prefixes_by_client`, so that a write need not be compared with every prefix.
     clients_by_prefix: BTreeMap<Vec<u8>, BTreeSet<ClientId>>,
     /// Whether writes are being reported within the staleness bound. While they are not, clients must not
     /// cache anything.
@@ -107,9 +107,9 @@ struct Entry {
     name: Vec<u8>,
     /// The number of reads of the key by this client that are in flight.
     reads_in_flight: usize,
-    /// The version of the newest write that has been reported since the first of the reads in flight began.
-    /// [`Version::ZERO`] if there is none, and [`UNKNOWN_VERSION`] if the results of those reads must not be
-    /// cached.
+    /// The version of the newest write to the key that has been reported since `reads_in_flight` was last
+    /// zero. [`Version::ZERO`] if there is none, and [`UNKNOWN_VERSION`] if the results of the reads in
+    /// flight must not be cached.
     newest_write: Version,
     /// The value that the client has cached, if any.
     cached: Option<CachedValue>,
@@ -160,8 +160,9 @@ impl TrackingTable {
 
     /// The clients that track a prefix of `key`.
     fn clients_tracking(&self, key: &[u8]) -> BTreeSet<ClientId> {
-        // The matching prefixes sort before the key, shortest first. Each step visits the greatest prefix
-        // below `bound`, and then skips all that differ from the key at the same byte or later.
+        // Every prefix of `key` sorts at or before `key`, so search backward from `key`. Each iteration takes
+        // the greatest tracked prefix within `upper_bound`. Any further match must be a prefix of the bytes
+        // that this prefix has in common with `key`, so those bytes become the new bound.
         let (mut matching, mut bound) = (BTreeSet::new(), Included(key));
         while let Some((prefix, clients)) =
             self.clients_by_prefix.range::<[u8], _>((Unbounded, bound)).next_back()
@@ -332,7 +333,7 @@ impl TrackingTable {
         clients.into_iter().map(Invalidation::all).collect()
     }
 
-    /// Like [`TrackingTable::invalidate_all`], but sends one invalidation per key. This is safer for the
+    /// Like [`TrackingTable::invalidate_all`], but returns one invalidation per key. This is safer for the
     /// node-redis client library. When that library receives an invalidation of the whole cache, it discards
     /// only the replies that it has already processed. A reply that arrives just before the invalidation, but
     /// is processed later, would therefore stay cached.
@@ -344,7 +345,7 @@ impl TrackingTable {
         invalidations
     }
 
-    /// Sets the cached value of the entry `id`, which is a pair of a key hash and a client. If `cached` is
+    /// Records which value a client has cached. `entry_id` is the key's hash and the client. If `cached` is
     /// `None` and no read is in flight, the entry is removed. Returns an invalidation for the previously
     /// cached value, if there was one.
     fn set_cached(&mut self, id: (u64, ClientId), cached: Option<CachedValue>) -> Option<Invalidation> {
@@ -408,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_receives_one_invalidation_for_the_first_write_that_is_newer_than_its_cached_value() {
+    fn a_client_is_notified_only_of_the_first_write_that_is_newer_than_its_cached_value() {
         let table = &mut up_to_date_table();
         assert!(read(table, 1, 5, |_| ()) && read(table, 2, 6, |_| ()));
         assert_eq!(table.count(), (1, 2));
@@ -419,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_written_during_a_read_is_not_cached() {
+    fn the_result_of_a_read_that_missed_a_concurrent_write_is_not_cached() {
         let table = &mut up_to_date_table();
         let write_at =
             |clock| move |table: &mut TrackingTable| assert_eq!(table.on_write(KEY, version(clock)), []);
@@ -475,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn invalidations_of_long_key_names_collapse_into_one_per_client_if_they_are_too_large() {
+    fn whole_caches_are_invalidated_if_long_key_names_make_the_invalidations_too_large() {
         let (table, name) = (&mut up_to_date_table(), vec![b'k'; 60_000]);
         (0..400).for_each(|client| table.set_prefixes(ClientId(client), vec![Vec::new()]));
         let invalidations = table.on_writes(std::iter::repeat_n((KeyRef::new(0, &name), version(5)), 2));
@@ -484,6 +485,7 @@ mod tests {
 
     #[test]
     fn the_prefix_index_finds_the_same_clients_as_a_comparison_with_every_prefix() {
+        // The binary digits of `number` without the leading 1. This enumerates all strings of 0s and 1s.
         let word = |number: u128| format!("{number:b}").into_bytes().split_off(1);
         let (mut table, numbers) = (TrackingTable::default(), || (1..32).filter(|number| number % 3 != 0));
         (1..32).for_each(|number| table.set_prefixes(ClientId(number), vec![word(number)]));
@@ -513,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn too_many_invalidations_collapse_into_one_per_client() {
+    fn whole_caches_are_invalidated_if_a_batch_of_writes_causes_too_many_invalidations() {
         let table = &mut up_to_date_table();
         (0..1_024).for_each(|client| table.set_prefixes(ClientId(client), vec![Vec::new()]));
         let invalidations = table.on_writes(std::iter::repeat_n((KEY, version(5)), 2_000));

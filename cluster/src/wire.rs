@@ -1,5 +1,5 @@
-//! Encoding primitives for the cluster's metadata records and handshakes. Integers are little-endian, strings
-//! and lists have a maximum length, and decoding never panics.
+//! Encoding primitives for the cluster's metadata records, handshakes and messages. Integers are
+//! little-endian, strings and lists have a maximum length, and decoding never panics.
 
 use gyre_storage::varint;
 pub(crate) use gyre_storage::varint::{length as varint_bytes, put as put_varint};
@@ -125,7 +125,8 @@ pub(crate) fn put_count(out: &mut Vec<u8>, count: usize) {
     out.extend_from_slice(&count.to_le_bytes());
 }
 
-/// Appends an optional item.
+/// Appends an optional item: the byte 0 for `None`, or the byte 1 followed by the bytes that `put_item`
+/// appends.
 pub(crate) fn put_option<T>(out: &mut Vec<u8>, item: Option<T>, put: impl FnOnce(&mut Vec<u8>, T)) {
     out.push(u8::from(item.is_some()));
     if let Some(item) = item {

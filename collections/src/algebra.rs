@@ -110,8 +110,8 @@ impl<'a> Source<'a> {
     }
 
     /// This source's element that has the same name as `element`, if any. `element` may come from another
-    /// kind of collection: the lookup uses the `raw` field of its ID, which depends only on the element's
-    /// name, and not on the kind.
+    /// kind of collection: the lookup uses `element.id.raw`, which is a hash of the element's name and does
+    /// not depend on the kind.
     pub(crate) fn get(self, element: &Element) -> Option<&'a Element> {
         self.key.get_by_id(ElementId { kind: self.kind, raw: element.id.raw })
     }
@@ -125,6 +125,7 @@ impl<'a> Source<'a> {
     }
 }
 
+/// Interprets each of `keys` as a set. Fails if a key holds another type.
 fn sets(keys: &[KeyWriteSet]) -> Result<Vec<Source<'_>>, CollectionError> {
     keys.iter().map(|key| Source::new(key, &[ElementKind::Set])).collect()
 }
@@ -148,8 +149,8 @@ fn union<'a>(sources: &[Source<'a>]) -> impl Iterator<Item = &'a Element> {
 pub(crate) fn diff<'a>(sources: &[Source<'a>]) -> impl Iterator<Item = &'a Element> {
     let first = sources.first().copied();
     // Looking up every element of the first source in every other source would take O(elements × sources)
-    // time. The sources that are smaller than the first are therefore merged into one set, `removed`, which
-    // needs only one lookup per element.
+    // time. The sources that are smaller than the first are therefore merged into one set, `excluded_ids`,
+    // which needs only one lookup per element.
     let is_smaller = |other: &Source<'_>| first.is_some_and(|first| other.len() < first.len());
     let (smaller, larger): (Vec<Source<'a>>, Vec<Source<'a>>) =
         sources.iter().skip(1).copied().partition(is_smaller);

@@ -9,7 +9,7 @@ use rustc_apfloat::{Float, Round};
 
 use crate::CollectionError;
 
-/// Whether `arg` equals `name`, ignoring case.
+/// Whether `arg` equals `keyword`, such as the name of an option, ignoring case.
 pub(crate) fn is(arg: &[u8], name: &str) -> bool {
     arg.eq_ignore_ascii_case(name.as_bytes())
 }
@@ -71,15 +71,16 @@ pub(crate) fn bound(arg: &[u8]) -> Option<f64> {
     parse_lenient(arg).map(|(number, _)| number)
 }
 
-/// Parses an element's *weight*: the number by which `SORT` orders the element.
+/// Parses an element's *weight*: the number by which `SORT` orders the element. As in Redis, a value that is
+/// out of range or subnormal is rejected.
 pub(crate) fn weight(arg: &[u8]) -> Option<f64> {
     parse_lenient(arg)
         .filter(|(number, is_out_of_range)| !is_out_of_range && !number.is_subnormal())
         .map(|(number, _)| number)
 }
 
-/// Like [`parse`], but an empty string is parsed as 0, leading whitespace is skipped, and the input ends at a
-/// zero byte.
+/// Like [`parse_like_strtod`], but an empty string is parsed as 0, leading whitespace is skipped, and the
+/// input ends at a zero byte.
 fn parse_lenient(arg: &[u8]) -> Option<(f64, bool)> {
     let arg = arg.split(|byte| *byte == 0).next().unwrap_or_default();
     if arg.is_empty() {
@@ -90,7 +91,8 @@ fn parse_lenient(arg: &[u8]) -> Option<(f64, bool)> {
     parse(arg.get(start..)?)
 }
 
-/// Parses all of `text` like C's `strtod`, rejecting `nan`. Also returns whether the value was out of range.
+/// Parses all of `text` like C's `strtod`, rejecting `nan`. Returns the number, and whether it was out of
+/// range: whether it overflowed to infinity or underflowed to zero.
 fn parse(text: &[u8]) -> Option<(f64, bool)> {
     let text = std::str::from_utf8(text).ok()?.to_ascii_lowercase();
     let unsigned = text.strip_prefix(['-', '+']).unwrap_or(&text);

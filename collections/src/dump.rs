@@ -29,8 +29,9 @@ pub fn to_rdb(key: &KeyWriteSet) -> Option<Value> {
 /// consumers. Call this function before [`from_rdb`].
 ///
 /// # Errors
-/// If a group or consumer name is too long, or if the pending entries would take too much space, because each
-/// pending entry stores a copy of its consumer's name.
+/// Fails if a group or consumer name is too long, or if the pending entries (those delivered to a consumer
+/// but not yet acknowledged) would take too much space. Each pending entry stores a copy of its consumer's
+/// name.
 pub fn check_restorable(value: &Value) -> Result<(), CollectionError> {
     let Value::Stream(stream) = value else { return Ok(()) };
     for group in &stream.groups {

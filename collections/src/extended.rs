@@ -16,7 +16,7 @@ const TEXT_BYTES_MAX: usize = 5 * 1024 - 1;
 /// Number of decimals printed before trailing zeros are removed.
 const DECIMALS: usize = 17;
 /// If the exponent field of a `long double` has this value, the number equals its 64-bit mantissa, read as an
-/// integer. It is the sum of the exponent bias and the number of fraction bits in the mantissa.
+/// integer. The constant is the sum of the exponent bias and the number of fraction bits in the mantissa.
 const INTEGER_EXPONENT: i128 = 16_383 + 63;
 
 /// An operand of `INCRBYFLOAT`. Infinity can be parsed, but any sum with it is rejected.
@@ -66,7 +66,8 @@ impl Extended {
         let (mantissa, exponent) = (bits & u128::from(u64::MAX), bits >> 64 & 0x7fff);
         let text = match u32::try_from(INTEGER_EXPONENT - exponent.cast_signed()) {
             Ok(shift) => fraction_text(mantissa, shift),
-            // A large integer: print all its digits.
+            // The number is an integer of at least 2^64. A `long double` has fewer than 5,000 decimal digits,
+            // so this format prints all of them, without an exponent.
             Err(_) => format!("{:5000.5000}", self.0.abs()),
         };
         if self.0.is_negative() && text != "0" { format!("-{text}") } else { text }
@@ -83,7 +84,8 @@ fn fraction_text(mantissa: u128, shift: u32) -> String {
             let remainder = exact & (half | (half - 1));
             truncated + u128::from(remainder > half || remainder == half && truncated & 1 == 1)
         }
-        // `exact` has at most 121 bits, so a shift by more than 121 bits gives a result that rounds to zero.
+        // `scaled_mantissa` has at most 121 bits, so a shift by more than 121 bits gives a result that rounds
+        // to zero.
         _ => 0,
     };
     let text = format!("{scaled:018}");
@@ -117,6 +119,7 @@ mod tests {
         for text in invalid.split_whitespace().chain(["", " 1", "1 ", "1\0"]) {
             assert_eq!(Extended::parse(text.as_bytes()), None, "{text}");
         }
+        // The first text is too long, the second overflows, and the third is within both limits.
         assert_eq!(Extended::parse(&[b'1'; TEXT_BYTES_MAX + 1]), None);
         assert_eq!(Extended::parse(&[b'1'; TEXT_BYTES_MAX]), None);
         assert!(Extended::parse(&[b'1'; 4_932]).is_some());

@@ -72,7 +72,7 @@ fn geoadd(key: &mut KeyWriteSet, mut args: &[&[u8]]) -> Result<CollectionReply, 
     add(key, &members?, options)
 }
 
-/// `GEODIST key member member [unit]`.
+/// `GEODIST key member1 member2 [unit]`.
 fn geodist(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let &[one, other, ref options @ ..] = args else { return Err(CollectionError::SYNTAX) };
     let unit = match options {
@@ -120,6 +120,8 @@ fn geosearchstore(keys: &[KeyWriteSet], args: &[&[u8]]) -> Result<MultiKeyResult
     run_geosearch(source(keys)?, args.get(2..).unwrap_or_default(), Some(Scores::Positions))
 }
 
+/// Runs `GEOSEARCH`, or `GEOSEARCHSTORE` if `stored_scores` is `Some`. `args` are the arguments after the
+/// keys.
 fn run_geosearch(
     key: &KeyWriteSet,
     args: &[&[u8]],
@@ -136,6 +138,7 @@ fn georadius(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, C
     Ok(search_from_point(key, args, false)?.reply)
 }
 
+/// Runs `GEORADIUS`. The options `STORE` and `STOREDIST` are accepted only if `may_store` is true.
 fn search_from_point(
     key: &KeyWriteSet,
     args: &[&[u8]],
@@ -157,6 +160,7 @@ fn georadiusbymember(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
     Ok(search_from_member(key, args, false)?.reply)
 }
 
+/// Runs `GEORADIUSBYMEMBER`. The options `STORE` and `STOREDIST` are accepted only if `may_store` is true.
 fn search_from_member(
     key: &KeyWriteSet,
     args: &[&[u8]],
@@ -165,6 +169,7 @@ fn search_from_member(
     key.check_kind(KIND)?;
     let &[name, size, unit, ref options @ ..] = args else { return Err(CollectionError::SYNTAX) };
     let mut search = Search { center: Some(Center::of_member(key, name)?), may_store, ..Search::default() };
+    // Like Redis, do not validate the radius and its unit if the key does not exist.
     if key.len(KIND) > 0 {
         search.shape = Some(parse_radius(size, unit)?);
     }
@@ -257,8 +262,8 @@ impl Search {
                 _ if is(option, "ASC") => self.is_descending = Some(false),
                 _ if is(option, "DESC") => self.is_descending = Some(true),
                 (_, [count, rest @ ..]) if is(option, "COUNT") => {
-                    // Checked first, because Redis replies with a different error if `count` is not an
-                    // integer.
+                    // Check first that `count` is an integer, because Redis has separate errors for a count
+                    // that is not an integer and for one that is not positive.
                     integer(count)?;
                     self.count = Some(at_least(1, count, "ERR COUNT must be > 0")?);
                     args = rest;
@@ -402,6 +407,7 @@ fn parse_unit(name: &[u8]) -> Result<f64, CollectionError> {
     }
 }
 
+/// Parses `radius unit`. Returns the circle, and the length of the unit in meters.
 fn parse_radius(size: &[u8], unit_name: &[u8]) -> Result<(Shape, f64), CollectionError> {
     let size = double(size).map_err(|_| CollectionError::text("ERR need numeric radius"))?;
     if size < 0.0 {
@@ -411,6 +417,7 @@ fn parse_radius(size: &[u8], unit_name: &[u8]) -> Result<(Shape, f64), Collectio
     Ok((Shape::Circle { radius: size * unit }, unit))
 }
 
+/// Parses `width height unit`. Returns the rectangle, and the length of the unit in meters.
 fn parse_rectangle(width: &[u8], height: &[u8], unit_name: &[u8]) -> Result<(Shape, f64), CollectionError> {
     let width = double(width).map_err(|_| CollectionError::text("ERR need numeric width"))?;
     let height = double(height).map_err(|_| CollectionError::text("ERR need numeric height"))?;

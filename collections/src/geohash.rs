@@ -1,9 +1,9 @@
 //! Geohash arithmetic: maps coordinates to sorted set scores, and search areas to score ranges.
 //!
-//! Each coordinate is *quantized*: its range is divided into [`STEPS`] equal steps, and the coordinate is
-//! replaced by the number of its step. A score interleaves the bits of the two step numbers. The points whose
-//! scores share a prefix form a rectangle on the map, called a *geohash cell* (unrelated to the cells of a
-//! record). A geohash cell is therefore a contiguous range of scores.
+//! Each coordinate is *quantized*: its range is divided into [`STEP_COUNT`] equal steps, and the coordinate
+//! is replaced by the number of its step. A score interleaves the bits of the two step numbers. The points
+//! whose scores share a prefix form a rectangle on the map, called a *geohash cell* (unrelated to the cells
+//! of a record). A geohash cell is therefore a contiguous range of scores.
 
 use std::ops::Range;
 
@@ -16,7 +16,8 @@ const LONGITUDE_MAX: f64 = 180.0;
 const LATITUDE_MAX: f64 = 85.051_128_78;
 /// Bits per coordinate in a score.
 const BITS: u32 = 26;
-/// The number of steps into which the range of each coordinate is divided: 2 to the power of [`BITS`].
+/// The number of steps into which the range of each coordinate is divided: 2 to the power of
+/// [`COORDINATE_BITS`].
 const STEPS: f64 = 67_108_864.0;
 /// Maximum number of geohash cells, and therefore of score ranges, that a search reads.
 const CELLS_MAX: usize = 16;
@@ -64,8 +65,8 @@ impl Point {
     }
 }
 
-/// Quantizes the longitude and latitude of `point`, and interleaves their bits. The range of latitudes that
-/// is divided into steps is ±`latitude_max`.
+/// Quantizes the longitude and latitude of `point`, and interleaves their bits. Latitudes are quantized over
+/// the range from `-latitude_max` to `latitude_max`.
 pub(crate) fn encode_geohash(point: Point, latitude_max: f64) -> u64 {
     let step = |degrees: f64, max: f64| truncate_to_u64((degrees + max) / (max * 2.0) * STEPS);
     spread(step(point.latitude, latitude_max)) | spread(step(point.longitude, LONGITUDE_MAX)) << 1
@@ -76,7 +77,7 @@ fn spread(number: u64) -> u64 {
     (0..=BITS).fold(0, |spread, bit| spread | (number >> bit & 1) << (2 * bit))
 }
 
-/// Collects the even bits of `bits`. The inverse of [`spread`].
+/// Collects the even bits of `bits`. The inverse of [`spread_to_even_bits`].
 fn gather(bits: u64) -> u32 {
     (0..32).fold(0, |number, bit| number | u32::from(bits >> (2 * bit) & 1 == 1) << bit)
 }
@@ -124,8 +125,9 @@ impl Shape {
         let bounding_box = self.bounds(center);
         // Start with one cell for the whole map. Repeatedly split each cell into four and keep the quarters
         // that overlap the bounding box, until a further split would give more than `CELLS_MAX` cells. A cell
-        // is represented by its score prefix. The maximum longitude or latitude has the step number `STEPS`,
-        // which does not fit in `BITS` bits, so the first cell spans `BITS + 1` bits of each coordinate.
+        // is represented by its score prefix. The maximum longitude or latitude has the step number
+        // `STEP_COUNT`, which needs `COORDINATE_BITS + 1` bits, so the initial cell spans that many bits of
+        // each coordinate.
         let (mut cells, mut lower_bits) = (vec![0], BITS + 1);
         while let Some(bits) = lower_bits.checked_sub(1) {
             let quarters = cells.iter().flat_map(|cell| (0..4).map(move |quarter| cell << 2 | quarter));
@@ -153,8 +155,8 @@ impl Shape {
             (size, halvings) = (size * 2.0, halvings + 1);
         }
         let latitude = center.latitude.abs();
-        // Like Redis, use a cell that is larger by one bit, or by two or three bits near the poles, where
-        // cells are narrower.
+        // Like Redis, enlarge the cell by removing one bit of each coordinate from its prefix. Near the
+        // poles, where cells are narrower, remove two or three bits.
         let extra_bits = 1 + u32::from(latitude > 66.0) + u32::from(latitude > 80.0);
         let lower_bits = 2 * (BITS - halvings.saturating_sub(extra_bits).clamp(1, BITS));
         let cell = truncate_to_u64(center.score()) >> lower_bits;
@@ -248,8 +250,8 @@ mod tests {
             size_exponent in 0.0..8.0f64,
             is_circle: bool,
         ) {
-            // `near` lies between `center` and `point`. The ninth power usually puts it close to `center`, so
-            // that it can fall inside even a small shape.
+            // This point lies between `center` and `point`. Raising `fraction` to the ninth power usually
+            // puts it close to `center`, so that it can fall inside even a small shape.
             let toward = |from: f64, to: f64| from + (to - from) * fraction.powi(9);
             let near = Point {
                 longitude: toward(center.longitude, point.longitude),

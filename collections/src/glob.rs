@@ -9,7 +9,7 @@ const WILDCARD_PART_BYTES_MAX: usize = 512;
 /// onward are limited, because matching may scan them again for every byte of the text.
 ///
 /// # Errors
-/// If the part of the pattern that starts at the first `*` or `[` is too long.
+/// Fails if the part of the pattern that starts at the first `*` or `[` is too long.
 pub fn check(pattern: &[u8]) -> Result<(), CollectionError> {
     let mut rest = pattern;
     loop {
@@ -94,8 +94,9 @@ fn match_item(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     }
 }
 
-/// Matches `byte` against a class, such as `[a-z]`. `rest` is the pattern after the `[` or `[^` that opens
-/// the class. Returns whether the class lists `byte`, and the remainder of the pattern after the closing `]`.
+/// Matches `byte` against a class, such as `[a-z]`. `remaining_pattern` starts after the `[` or `[^` that
+/// opens the class. Returns whether the class lists `byte`, and the remainder of the pattern after the
+/// closing `]`.
 fn match_class(mut rest: &[u8], byte: u8) -> Option<(bool, &[u8])> {
     let mut inside = false;
     loop {
@@ -167,8 +168,8 @@ mod tests {
         }
     }
 
-    /// Naive reference matcher for `?`, `*` and literals. It takes exponential time, so use it only on short
-    /// texts.
+    /// Naive reference matcher for `?`, `*` and literals. It takes exponential time, so it is suitable only
+    /// for short texts.
     fn reference_matches(pattern: &[u8], text: &[u8]) -> bool {
         match (pattern, text) {
             ([], []) => true,

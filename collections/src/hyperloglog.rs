@@ -37,14 +37,14 @@ fn pfadd(key: &mut KeyWriteSet, elements: &[&[u8]]) -> Result<CollectionReply, C
 }
 
 /// The internal command `gyre.pfmerge`, which `PFMERGE` runs on its destination key after it has read the
-/// source keys. Merges the encoded HyperLogLogs in `strings` into the key.
+/// source keys. Merges `encoded_sketches`, the string values of those keys, into the destination key.
 fn pfmerge(key: &mut KeyWriteSet, strings: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let others = union(strings)?;
     key.add_to_sketch(|sketch| sketch.merge(&others))?;
     Ok(CollectionReply::Ok)
 }
 
-/// `PFCOUNT`: the estimated cardinality of the union of the encoded HyperLogLogs in `strings`.
+/// `PFCOUNT`: the estimated cardinality of the union of the HyperLogLogs in `encoded_sketches`.
 pub fn count(strings: &[&[u8]]) -> Result<u64, CollectionError> {
     Ok(estimate(&union(strings)?))
 }
@@ -58,7 +58,7 @@ fn union(strings: &[&[u8]]) -> Result<HyperLogLog, CollectionError> {
 }
 
 /// An element's register index and rank. The low bits of the element's hash are the index, and the rank is
-/// the position of the first 1 bit among the remaining bits.
+/// the position of the lowest 1 bit among the remaining bits, counting from 1.
 fn register_and_rank(element: &[u8]) -> (usize, u8) {
     let hash = murmur(element);
     let index = usize::try_from(hash & ((1 << INDEX_BITS) - 1)).unwrap_or_default();
@@ -125,7 +125,7 @@ fn sigma(fraction: f64) -> f64 {
     }
 }
 
-/// Ertl's tau function: the correction for saturated registers.
+/// Ertl's tau function: the correction for registers that hold the highest possible rank.
 fn tau(fraction: f64) -> f64 {
     if fraction == 0.0 || fraction == 1.0 {
         return 0.0;
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sparse_encoding_of_redis_is_decoded() {
+    fn a_hyperloglog_in_the_sparse_encoding_of_redis_is_decoded() {
         // The string that Redis stores for `PFADD key a b c`.
         let sparse = b"HYLL\x01\0\0\0\0\0\0\0\0\0\0\x80\x60\xf3\x80\x50\xb1\x84\x4b\xfb\x80\x42\x5a";
         assert_eq!(count(&[sparse]), Ok(3));

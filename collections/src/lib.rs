@@ -6,8 +6,9 @@
 //! the changed elements ([`gyre_storage::Patch`]). If the compare-and-set of that row fails, the command runs
 //! again, so a command must depend only on its arguments and on the `KeyWriteSet`.
 //!
-//! A [multi-key command](MultiKeyCommand) runs on the node that received it. It reads its source keys without
-//! changing them, and may return a collection that the caller then stores at a destination key.
+//! A [multi-key command](MultiKeyCommand) runs on the node that received it from the client. The command
+//! reads its source keys without changing them, and may return a collection that the caller then stores at a
+//! destination key.
 
 mod algebra;
 mod args;
@@ -72,8 +73,8 @@ const MULTI_KEY_COMMANDS: &[&[MultiKeyCommand]] =
     &[algebra::COMMANDS, sorted_set::MULTI_KEY_COMMANDS, geo::MULTI_KEY_COMMANDS];
 
 /// The commands that may add data, and are therefore rejected when the disk is full. All other commands are
-/// allowed even then. A name of the form `command|subcommand` stands for a subcommand, and names that start
-/// with `gyre.` are internal commands.
+/// allowed on a full disk. A name of the form `command|subcommand` stands for a subcommand. Names that start
+/// with `gyre.` are internal commands, which clients cannot call.
 const DATA_ADDING_COMMANDS: &[&str] = &[
     "hset",
     "hsetnx",

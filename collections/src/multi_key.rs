@@ -16,7 +16,7 @@ pub type MultiKeyHandler =
 pub struct MultiKeyCommand {
     /// The command name, in lowercase.
     pub name: &'static str,
-    /// Finds the key arguments.
+    /// Finds the positions of the key names in `args`.
     pub keys: fn(args: &[&[u8]]) -> Result<KeyPositions, CollectionError>,
     pub run: MultiKeyHandler,
 }

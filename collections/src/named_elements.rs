@@ -10,13 +10,14 @@ enum NameArgs {
     One(usize),
     /// All arguments.
     All,
-    /// The arguments after any leading [`OPTIONS`] form groups of this size, and the last argument of each
-    /// group is a name. For example, `ZADD` takes groups of two: `score member`.
+    /// The arguments after any leading options ([`LEADING_OPTIONS`]) form groups of this size, and the last
+    /// argument of each group is a name. For example, `ZADD` takes groups of two: `score member`.
     LastOf(usize),
     /// The arguments form pairs, such as `field value`, and the first argument of each pair is a name.
     FirstOfPair,
 }
 
+/// For each command: its name, the kind of collection that it works on, and which arguments name elements.
 const NAMED_ELEMENT_COMMANDS: &[(&str, ElementKind, NameArgs)] = &[
     ("hget", ElementKind::Hash, NameArgs::One(0)),
     ("hexists", ElementKind::Hash, NameArgs::One(0)),
@@ -43,12 +44,12 @@ const NAMED_ELEMENT_COMMANDS: &[(&str, ElementKind, NameArgs)] = &[
     ("geodist", ElementKind::SortedSet, NameArgs::All),
 ];
 
-/// Options of `ZADD` and `GEOADD`.
+/// The options of `ZADD` and `GEOADD`, which precede the members.
 const OPTIONS: [&str; 6] = ["nx", "xx", "gt", "lt", "ch", "incr"];
 
-/// Returns the IDs of the elements that the command `name` accesses when `args` are its arguments after the
-/// key. The result may also include IDs that the command does not access. Returns `None` if the command may
-/// access elements that its arguments do not name.
+/// Returns the IDs of the elements that the command called `name` accesses when `args` are its arguments
+/// after the key. The result may also include IDs that the command does not access. Returns `None` if the
+/// command may access elements that its arguments do not name.
 pub fn named_element_ids(name: &[u8], args: &[&[u8]]) -> Option<Vec<ElementId>> {
     let is = |arg: &[u8], name: &str| arg.eq_ignore_ascii_case(name.as_bytes());
     let &(_, kind, names) = NAMED_ELEMENT_COMMANDS.iter().find(|(command, ..)| is(name, command))?;

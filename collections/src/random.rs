@@ -12,7 +12,7 @@ const OUT_OF_RANGE: CollectionError = CollectionError::text("ERR value is out of
 
 /// Implements `HRANDFIELD`, `SRANDMEMBER` and `ZRANDMEMBER`, whose arguments after the key are
 /// `[count [values_option]]`. `values_option` is the keyword that adds each element's value to the reply,
-/// such as `WITHSCORES`, and `value_of` produces that value.
+/// such as `WITHSCORES`, and `value_of` produces that value for an element.
 ///
 /// Without `count`, the reply is the name of one element. With a positive `count`, it lists up to `count`
 /// distinct elements. With a negative `count`, it lists `-count` elements, which may repeat.
@@ -77,9 +77,9 @@ pub(crate) fn sample_distinct(key: &mut KeyWriteSet, kind: ElementKind, count: u
     indexes.into_iter().filter_map(|index| key.iter(kind, index).next().cloned()).collect()
 }
 
-/// Samples `draws` elements with replacement. Returns no elements if the collection is empty. Fails if the
-/// sample would need more than [`REPEATED_REPLY_BYTES_MAX`] bytes of memory. `bytes_of` returns the size of
-/// the data that an element adds to the reply.
+/// Samples `sample_size` elements with replacement. Returns no elements if the collection is empty. Fails if
+/// the sample would need more than [`REPEATED_REPLY_BYTES_MAX`] bytes of memory. `bytes_of` returns the size
+/// of the data that an element adds to the reply.
 fn sample_with_replacement(
     key: &mut KeyWriteSet,
     kind: ElementKind,

@@ -22,12 +22,13 @@ pub fn replace_args(
     head.into_iter().chain(elements).collect()
 }
 
-/// `gyre.replace key condition expiry kind [name value
-/// …]`, as built by [`replace_args`]. `condition` is `nx` or empty, `expiry` is a Unix time in milliseconds
-/// or empty, and `kind` is the one-byte code of an [`ElementKind`].
+/// `gyre.replace key condition expiry kind [name value …]`, as built by [`replace_args`]. `condition` is `nx`
+/// or empty, `expiry` is a Unix time in milliseconds or empty, and `kind` is the one-byte code of an
+/// [`ElementKind`].
 ///
-/// If `condition` is `nx` and the key exists, the reply is nil. Otherwise the reply is OK, unless the key
-/// holds a string. In that case the command fails with `WRONGTYPE`, and the caller must delete the key first.
+/// If `condition` is `nx` and the key exists, the reply is nil. Otherwise, if the key holds a string, the
+/// command fails with `WRONGTYPE`, and the caller must delete the key and retry. In all other cases the reply
+/// is OK.
 fn replace(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let [condition, expiry, kind, elements @ ..] = args else { return Err(CollectionError::SYNTAX) };
     let kind = kind.first().and_then(|code| ElementKind::from_code(*code)).ok_or(CollectionError::SYNTAX)?;

@@ -36,8 +36,8 @@ impl CollectionError {
     pub const WRONG_TYPE: CollectionError =
         CollectionError::text("WRONGTYPE Operation against a key holding the wrong kind of value");
     pub const SYNTAX: CollectionError = CollectionError::text("ERR syntax error");
-    /// A subcommand received invalid options. The caller, which knows the command's name, replaces this error
-    /// with Redis's exact message.
+    /// A subcommand received invalid options. Redis's message for this error includes the command's name, so
+    /// the caller, which knows that name, replaces the text.
     pub const INVALID_OPTIONS: CollectionError =
         CollectionError::text("ERR unknown subcommand or wrong number of arguments");
     pub const NOT_AN_INTEGER: CollectionError =
@@ -130,8 +130,8 @@ impl CollectionReply {
     }
 }
 
-/// Decodes one reply from the start of `rest`, and advances `rest` past it. Returns `None` if the reply is
-/// malformed, or is nested more than `levels_left` levels deep.
+/// Decodes one reply from the start of `input`, and advances `input` past the reply. Returns `None` if the
+/// reply is malformed, or is nested more than `levels_left` levels deep.
 fn take_reply(rest: &mut &[u8], levels_left: usize) -> Option<CollectionReply> {
     let (&code, after) = rest.split_first()?;
     *rest = after;

@@ -38,8 +38,8 @@ fn zscan(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Colle
     scan(key, ElementKind::SortedSet, args, |member| Some(score::text(member.score())))
 }
 
-/// Implements the three commands. `value_of` returns the value that follows an element's name in the reply,
-/// or `None` if the reply contains only names.
+/// Implements `HSCAN`, `SSCAN` and `ZSCAN`. `value_of` returns the value that follows an element's name in
+/// the reply, or `None` if the reply contains only names.
 fn scan(
     key: &KeyWriteSet,
     kind: ElementKind,
@@ -80,7 +80,7 @@ fn cursor_of(element: &Element) -> u128 {
 
 struct Options<'a> {
     pattern: Option<&'a [u8]>,
-    /// Number of elements to examine.
+    /// `COUNT`: the number of elements to examine, including those that do not match `pattern`.
     count: usize,
 }
 
@@ -156,7 +156,8 @@ mod tests {
         Keyspace::default().check(lines);
     }
 
-    /// Runs one `SSCAN` call, adds the members to `returned`, and returns the next cursor.
+    /// Runs one `SSCAN` call, adds the members in its reply to `returned_members`, and returns the next
+    /// cursor.
     fn scan_once(
         set: &mut KeyWriteSet,
         cursor: &str,

@@ -86,7 +86,8 @@ fn srandmember(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply,
     if args.len() > 1 {
         return Err(CollectionError::SYNTAX);
     }
-    // Set members have no values, so there is no option like `WITHVALUES` whose name could be passed here.
+    // Set members have no values, so `SRANDMEMBER` has no option like `WITHVALUES`, and the last two
+    // arguments of this call are never used.
     sample_reply(key, KIND, args, "", name)
 }
 

@@ -6,7 +6,7 @@
 //!    keys.
 //! 3. [`SortOptions::run`] sorts the elements and applies `LIMIT`. [`SortResult::lookups`] then lists the
 //!    keys that hold the values to return (`GET`), and the caller reads those keys too.
-//! 4. [`SortResult::values`] yields the values to reply with, or to store at the key [`SortOptions::store`].
+//! 4. [`SortResult::values`] yields the values to reply with, or to store at [`SortOptions::destination`].
 
 use std::cmp::Ordering;
 
@@ -20,9 +20,11 @@ use crate::{CollectionError, CollectionReply, KeyWriteSet};
 pub struct SortOptions {
     by: By,
     descending: bool,
+    /// `ALPHA`: sort lexicographically instead of numerically.
     alpha: bool,
     /// The offset and count of `LIMIT`.
     limit: Option<(i64, i64)>,
+    /// The `GET` options, in the order in which they were given.
     get: Vec<Get>,
     /// The destination key of `STORE`. The key is set to a list of the resulting values, or is deleted if the
     /// result is empty. Missing values are stored as empty strings.
@@ -120,8 +122,8 @@ impl SortOptions {
         Ok(options)
     }
 
-    /// Returns one lookup for each element of `source`, which identifies the value to sort that element by.
-    /// The result is empty unless the command has a `BY` pattern with `*`.
+    /// Returns one lookup for each element of `source`. The lookup identifies the value to sort that element
+    /// by. The result is empty unless the command has a `BY` pattern with `*`.
     pub fn lookups(&self, source: &KeyWriteSet) -> Vec<SortLookup> {
         match (&self.by, kind(source)) {
             (By::Value(pattern), Ok(kind)) => {
@@ -238,7 +240,7 @@ impl SortResult {
         self.elements.iter().flat_map(|element| patterns(element)).collect()
     }
 
-    /// The values to return or store. `looked_up` are the values that the caller has read for
+    /// The values to return or store. `looked_up_values` are the values that the caller has read for
     /// [`SortResult::lookups`], in the order of those lookups.
     pub fn values(self, looked_up: Vec<Option<Vec<u8>>>) -> Vec<Option<Vec<u8>>> {
         if self.get.is_empty() {
@@ -296,7 +298,7 @@ fn kind(source: &KeyWriteSet) -> Result<ElementKind, CollectionError> {
     kinds.into_iter().find(|kind| source.check_kind(*kind).is_ok()).ok_or(CollectionError::WRONG_TYPE)
 }
 
-/// Iterates over up to `count` elements, starting at index `first`. A sorted set is traversed in score order.
+/// Iterates over up to `count` elements, starting at `start_index`. A sorted set is traversed in score order.
 fn elements(
     source: &KeyWriteSet,
     kind: ElementKind,

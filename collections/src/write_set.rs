@@ -31,9 +31,9 @@ const LIST_ID_TIME_SHIFT: u32 = 16;
 const ID_GAP_MIN: u128 = 1 << 32;
 /// Number of elements fetched at a time when iterating backward.
 const REVERSE_BLOCK_LEN: usize = 64;
-/// The maximum number of times that [`KeyWriteSet::random`] draws from the elements that the key had before
-/// any change, in search of one that has not been removed. If all attempts fail, it draws from a copy of the
-/// elements that has the changes applied. That copy is expensive to build.
+/// [`KeyWriteSet::random_element`] first draws from the key's original elements, and tries again if the drawn
+/// element has been removed. After this many attempts, it draws from a copy of the elements with the changes
+/// applied. That copy is the last resort because it is expensive to build.
 const RANDOM_ATTEMPTS_MAX: usize = 8;
 
 /// An end of a list.
@@ -50,7 +50,7 @@ impl End {
     }
 }
 
-/// The bit position of the primary rank in an actor ID. [`actor`] explains both terms.
+/// The bit position of the primary rank in an actor ID. [`actor`] defines *primary rank* and *actor ID*.
 const ACTOR_RANK_SHIFT: u32 = 60;
 
 /// Builds an *actor ID*, which identifies a node as the author of changes to a collection. The top four bits
@@ -83,7 +83,7 @@ pub struct KeyWriteSet {
     /// The key's record if the key holds a string, and `None` otherwise.
     string: Option<Record>,
     env: CommandEnv,
-    /// The expiry before any change.
+    /// The key's expiry time before any change.
     expiry: Option<UnixMillis>,
     /// The new expiry, if it was changed. `Some(None)` means that the expiry was removed.
     new_expiry: Option<Option<UnixMillis>>,
@@ -184,7 +184,7 @@ impl KeyWriteSet {
         self.env.now
     }
 
-    /// The next pseudorandom number below `bound`, which must not be 0.
+    /// The next pseudorandom number that is less than `bound`. `bound` must not be 0.
     pub fn random_below(&mut self, bound: usize) -> usize {
         // This is the SplitMix64 generator (Steele, Lea and Flood, 2014).
         self.env.random_seed = self.env.random_seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -211,6 +211,7 @@ impl KeyWriteSet {
         if !self.has_no_collection() {
             return Err(CollectionError::WRONG_TYPE);
         }
+        // The string value of the record includes the committed sketches of all actors.
         let string = self.string.as_ref().and_then(|record| record.view(self.now())?.text());
         let own = self
             .get_by_id(ElementId::sketch(self.env.actor))
@@ -226,9 +227,9 @@ impl KeyWriteSet {
         Ok(merged)
     }
 
-    /// Updates the key's HyperLogLog with `add`, a function that modifies a HyperLogLog and returns whether
-    /// it changed anything. Only this actor's sketch is written. Returns whether the key's HyperLogLog was
-    /// changed or created.
+    /// Updates the key's HyperLogLog by calling `add`, which must modify the HyperLogLog that it is given and
+    /// return whether anything changed. Only this actor's sketch is written. Returns whether the key's
+    /// HyperLogLog was changed or created.
     pub fn add_to_sketch(&mut self, add: impl Fn(&mut HyperLogLog) -> bool) -> Result<bool, CollectionError> {
         let existing = self.sketch()?;
         let exists = existing.is_some();
@@ -282,7 +283,7 @@ impl KeyWriteSet {
     }
 
     /// Number of elements of the same kind as `id` that have a lower ID. This is the index that `id` has, or
-    /// would have, in [`KeyWriteSet::iter`]. It is unrelated to the primary rank.
+    /// would have, in [`KeyWriteSet::iter`].
     pub fn rank_of(&self, id: ElementId) -> usize {
         self.elements.all().rank_of(id)
     }
@@ -431,9 +432,10 @@ impl KeyWriteSet {
     }
 
     /// *Relabels* the list elements around `index`: gives them new, evenly spaced IDs, so that there is room
-    /// to insert between them. The function starts with a few elements on each side of `index`, and doubles
-    /// their number until their range of IDs allows wide enough gaps. The more elements are relabeled, the
-    /// wider the required gaps are, so an expensive relabeling also makes room for many later inserts.
+    /// to insert between them. The function first selects a few elements on each side of `index`. It doubles
+    /// the selection until the selected elements span a range of IDs that allows wide enough gaps. The
+    /// required gap grows with the number of relabeled elements, so an expensive relabeling also makes room
+    /// for many later inserts.
     fn relabel_around(&mut self, index: usize) {
         let length = self.len(ElementKind::List);
         let mut width = 8;

@@ -16,7 +16,7 @@ from redis.cache import CacheConfig
 
 host, port = sys.argv[1].split(":")
 client = redis.Redis(host=host, port=int(port), protocol=3, cache_config=CacheConfig(), socket_timeout=30)
-current, first_read_ms, last_read_ms, quiet_reads = None, 0, 0, 0
+current_value, first_read_ms, last_read_ms, quiet_reads = None, 0, 0, 0
 while not select.select([sys.stdin], [], [], 0)[0]:
     now_ms = time.time() * 1000
     try:
@@ -24,10 +24,10 @@ while not select.select([sys.stdin], [], [], 0)[0]:
         quiet_reads += client.get("cache:quiet") is not None
     except redis.exceptions.RedisError:
         continue
-    if value != current:
-        if current is not None:
-            print(int(current), first_read_ms, last_read_ms)
-        current, first_read_ms = value, now_ms
+    if value != current_value:
+        if current_value is not None:
+            print(int(current_value), first_read_ms, last_read_ms)
+        current_value, first_read_ms = value, now_ms
     last_read_ms = now_ms
     time.sleep(0.0005)
 print("quiet", quiet_reads, 0, flush=True)  # the 0 is padding: client_cache.py expects three fields per line

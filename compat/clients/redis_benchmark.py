@@ -5,7 +5,7 @@ redis-benchmark must exit with status 0 and print no errors.
 
 A runner is a program that runs test cases with one client (see `compat/README.md`). Each case receives a `job`
 (`harness.runner.Job`), which holds the settings of the run: for example, `job.entry` is the address of the
-node to connect to, and `job.many` determines how many requests are sent.
+node to connect to, and `job.item_count` determines how many requests are sent.
 """
 
 import subprocess
@@ -19,22 +19,22 @@ RESULT_NAMES = ["PING_INLINE", "PING_MBULK", "SET", "GET", "INCR", "MSET (10 key
 TIMEOUT_SECONDS = 35
 
 
-def benchmark(address, requests, *options):
+def run_benchmark(address, request_count, *options):
     """Runs redis-benchmark and fails if it prints an error or a warning, or omits the result of a selected test."""
     host, port = split_address(address)
-    command = ["redis-benchmark", "-h", host, "-p", str(port), "-n", str(requests), "-q", "--csv"]
+    command = ["redis-benchmark", "-h", host, "-p", str(port), "-n", str(request_count), "-q", "--csv"]
     command += ["-r", "1000", *options]
     result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=False)
-    text = result.stdout + result.stderr
+    output = result.stdout + result.stderr
     if result.returncode != 0:
-        raise AssertionError(f"redis-benchmark exited with status {result.returncode}: {text[-300:]}")
-    for line in text.splitlines():
+        raise AssertionError(f"redis-benchmark exited with status {result.returncode}: {output[-300:]}")
+    for line in output.splitlines():
         if "error" in line.lower() or "WARNING" in line:
             raise AssertionError(f"redis-benchmark reported: {line}")
-    measured = [line.split('","')[0].strip('"') for line in result.stdout.splitlines() if line.startswith('"')]
-    expected = ["test"] + [name for name in RESULT_NAMES if is_selected(name, options)]
-    if measured != expected:  # "test" is the CSV header
-        raise AssertionError(f"redis-benchmark reported results for {measured}, expected {expected}")
+    reported_names = [line.split('","')[0].strip('"') for line in result.stdout.splitlines() if line.startswith('"')]
+    expected_names = ["test"] + [name for name in RESULT_NAMES if is_selected(name, options)]
+    if reported_names != expected_names:  # "test" is the CSV header
+        raise AssertionError(f"redis-benchmark reported results for {reported_names}, expected {expected_names}")
 
 
 def is_selected(name, options):
@@ -44,39 +44,41 @@ def is_selected(name, options):
 
 
 def base_request_count(job):
-    """The number from which each case derives its number of requests per test, by halving or doubling it."""
-    return job.many
+    """The base number of requests per test. The pipelined case sends twice this number, and the other cases
+    send half of it.
+    """
+    return job.item_count
 
 
-def plain(job):
+def default_options_case(job):
     """The defaults of redis-benchmark: fifty connections, each sending one request at a time."""
-    benchmark(job.entry, base_request_count(job) // 2, "-t", TESTS)
+    run_benchmark(job.entry, base_request_count(job) // 2, "-t", TESTS)
 
 
-def pipelined(job):
+def pipelined_case(job):
     """Pipelines of sixteen requests."""
-    benchmark(job.entry, base_request_count(job) * 2, "-t", TESTS, "-P", "16")
+    run_benchmark(job.entry, base_request_count(job) * 2, "-t", TESTS, "-P", "16")
 
 
-def resp3(job):
+def resp3_case(job):
     """Connections that use RESP3."""
-    benchmark(job.entry, base_request_count(job) // 2, "-t", TESTS, "-3")
+    run_benchmark(job.entry, base_request_count(job) // 2, "-t", TESTS, "-3")
 
 
-def threads(job):
+def threads_case(job):
     """Two client threads."""
-    benchmark(job.entry, base_request_count(job) // 2, "-t", TESTS, "--threads", "2")
+    run_benchmark(job.entry, base_request_count(job) // 2, "-t", TESTS, "--threads", "2")
 
 
-def cluster(job):
+def cluster_case(job):
     """Cluster mode, in which redis-benchmark discovers the nodes with CLUSTER NODES.
 
-    This case omits the PING and MSET tests.
+    This case runs only the SET, GET and INCR tests.
     """
-    benchmark(job.cluster_entry, base_request_count(job) // 2, "-t", "set,get,incr", "--cluster")
+    run_benchmark(job.cluster_entry, base_request_count(job) // 2, "-t", "set,get,incr", "--cluster")
 
 
 run({
-    "bench": plain, "bench-p16": pipelined, "bench-resp3": resp3, "bench-threads": threads,
-    "bench-cluster": cluster,
+    "bench": default_options_case, "bench-p16": pipelined_case, "bench-resp3": resp3_case,
+    "bench-threads": threads_case, "bench-cluster": cluster_case,
 })  # fmt: skip

@@ -5,7 +5,7 @@ modes of redis-cli, such as `--pipe` and `--bigkeys`.
 
 A runner is a program that runs test cases with one client (see `compat/README.md`). Each case receives a `job`
 (`harness.runner.Job`), which holds the settings of the run: for example, `job.entry` is the address of the
-node to connect to, and `job.many` is the size of the cases that use many keys or commands.
+node to connect to, and `job.item_count` is the number of keys or commands in bulk cases such as `scan`.
 """
 
 import os
@@ -28,9 +28,9 @@ class Cli:
 
     def raw(self, *arguments, stdin=None, status=0):
         """Runs `redis-cli arguments…` and returns its output as bytes. Fails unless the exit status is `status`."""
-        source = {"input": stdin} if stdin is not None else {"stdin": subprocess.DEVNULL}
-        command = self.command + [each if isinstance(each, bytes) else str(each) for each in arguments]
-        result = subprocess.run(command, capture_output=True, timeout=TIMEOUT_SECONDS, check=False, **source)
+        stdin_options = {"input": stdin} if stdin is not None else {"stdin": subprocess.DEVNULL}
+        command = self.command + [argument if isinstance(argument, bytes) else str(argument) for argument in arguments]
+        result = subprocess.run(command, capture_output=True, timeout=TIMEOUT_SECONDS, check=False, **stdin_options)
         if result.returncode != status:
             raise AssertionError(
                 f"redis-cli {arguments!r:.100} exited with status {result.returncode}: "
@@ -47,7 +47,7 @@ class Cli:
         return self.raw(stdin="\n".join(commands).encode() + b"\n").decode().splitlines()
 
 
-def connect(job):
+def connect_case(job):
     """PING, ECHO, INFO, TIME, CLIENT SETNAME and CLIENT GETNAME."""
     cli = Cli(job.entry)
     equal(cli("PING"), "PONG")
@@ -60,7 +60,7 @@ def connect(job):
     equal(cli.lines("CLIENT SETNAME compat", "CLIENT GETNAME"), ["OK", "compat"])
 
 
-def set_options(job):
+def set_case(job):
     """Every option of SET."""
     cli, key = Cli(job.entry), job.key("set", "k")
     expires_at = int(time.time()) + 200
@@ -91,36 +91,36 @@ def set_options(job):
     equal(cli("DEL", key), "1")
 
 
-def strings(job):
+def strings_case(job):
     """String commands other than SET. Each command runs in its own redis-cli process."""
-    cli, key, other = Cli(job.entry), job.key("strings", "k"), job.key("strings", "o")
+    cli, key, other_key = Cli(job.entry), job.key("strings", "k"), job.key("strings", "o")
     equal(cli("SETNX", key, "Hello"), "1")
     equal(cli("APPEND", key, " World"), "11")
     equal(cli("STRLEN", key), "11")
     equal(cli("GETRANGE", key, -5, -1), "World")
     equal(cli("SETRANGE", key, 6, "Redis"), "11")
     equal(cli("GETSET", key, "ohmytext"), "Hello Redis")
-    equal(cli("SET", other, "mynewtext"), "OK")
-    equal(cli("LCS", key, other), "mytext")
+    equal(cli("SET", other_key, "mynewtext"), "OK")
+    equal(cli("LCS", key, other_key), "mytext")
     equal(cli("GETEX", key, "EX", 100), "ohmytext")
     equal(cli("GETEX", key, "PERSIST"), "ohmytext")
     equal(cli("TTL", key), "-1")
     equal(cli("TYPE", key), "string")
-    equal(cli("DEL", other), "1")
-    equal(cli("RENAME", key, other), "OK")
-    equal(cli("COPY", other, key), "1")
+    equal(cli("DEL", other_key), "1")
+    equal(cli("RENAME", key, other_key), "OK")
+    equal(cli("COPY", other_key, key), "1")
     equal(cli("GETDEL", key), "ohmytext")
-    equal(cli("GETDEL", other), "ohmytext")
-    equal(cli("EXISTS", key, other), "0")
+    equal(cli("GETDEL", other_key), "ohmytext")
+    equal(cli("EXISTS", key, other_key), "0")
 
 
-def collections(job):
+def collections_case(job):
     """Hash, set, sorted set and list commands, and generic commands such as TYPE and EXPIRE on such keys."""
-    cli, names = Cli(job.entry), ("hash", "set", "zset", "list")
-    keys = [job.key("collections", name) for name in names]
-    for test_commands, key in zip((hashes, sets, sorted_sets, lists), keys):
-        test_commands(cli, Cli(job.entry, "-3", "--no-raw"), key, f"{key}:other")
-    equal(cli.lines(*(f"TYPE {key}" for key in keys)), list(names))
+    cli, type_names = Cli(job.entry), ("hash", "set", "zset", "list")
+    keys = [job.key("collections", name) for name in type_names]
+    for check_commands, key in zip((check_hashes, check_sets, check_sorted_sets, check_lists), keys):
+        check_commands(cli, Cli(job.entry, "-3", "--no-raw"), key, f"{key}:other")
+    equal(cli.lines(*(f"TYPE {key}" for key in keys)), list(type_names))
     equal(cli("EXPIRE", keys[0], 100), "1")
     between(int(cli("TTL", keys[0])), 97, 100, "TTL of a hash")
     wrong_type = "WRONGTYPE Operation against a key holding the wrong kind of value"
@@ -129,30 +129,32 @@ def collections(job):
     equal(cli("DEL", *keys, *(f"{key}:other" for key in keys)), "6")
 
 
-def hashes(cli, resp3_cli, key, _):
-    """Tests hash commands, and leaves a hash at `key`. `resp3_cli` uses RESP3, and prints each reply's type."""
+def check_hashes(cli, resp3_cli, key, _):
+    """Tests hash commands, and leaves a hash at `key`. `resp3_cli` uses RESP3, and its output shows the type
+    of each reply.
+    """
     equal(cli("HSET", key, "a", 1, "b", 2, "c", "two words"), "3")
     equal(cli.lines(f"HGET {key} b", f"HGET {key} none", f"HINCRBY {key} b 40"), ["2", "", "42"])
     equal(resp3_cli("HMGET", key, "a", "none"), '1) "1"\n2) (nil)')
-    found = cli("HGETALL", key).splitlines()
-    equal(dict(zip(found[::2], found[1::2])), {"a": "1", "b": "42", "c": "two words"})
+    fields_and_values = cli("HGETALL", key).splitlines()
+    equal(dict(zip(fields_and_values[::2], fields_and_values[1::2])), {"a": "1", "b": "42", "c": "two words"})
     equal(cli.lines(f"HDEL {key} a c none", f"HLEN {key}"), ["2", "1"])
     equal(resp3_cli("HGETALL", key), '1# "b" => "42"')
     equal(cli("HSCAN", key, 0).splitlines(), ["0", "b", "42"])
 
 
-def sets(cli, resp3_cli, key, other):
+def check_sets(cli, resp3_cli, key, other_key):
     """Tests set commands, and leaves sets at `key` and `other`."""
-    equal(cli.lines(f"SADD {key} a b c", f"SADD {key} c", f"SADD {other} c d"), ["3", "0", "2"])
+    equal(cli.lines(f"SADD {key} a b c", f"SADD {key} c", f"SADD {other_key} c d"), ["3", "0", "2"])
     equal(sorted(cli("SMEMBERS", key).splitlines()), ["a", "b", "c"])
     equal(cli.lines(f"SISMEMBER {key} a", f"SISMEMBER {key} x", f"SREM {key} a none"), ["1", "0", "1"])
-    equal(resp3_cli("SINTER", key, other), '1~ "c"')
+    equal(resp3_cli("SINTER", key, other_key), '1~ "c"')
     equal(sorted(cli("SSCAN", key, 0).splitlines()), ["0", "b", "c"])
     equal(cli("SPOP", key) in ("b", "c"), True, "SPOP")
     equal(cli("SCARD", key), "1")
 
 
-def sorted_sets(cli, resp3_cli, key, other):
+def check_sorted_sets(cli, resp3_cli, key, other_key):
     """Tests sorted set commands, and leaves sorted sets at `key` and `other`."""
     equal(cli("ZADD", key, 1, "a", 2, "b", 3.5, "c"), "3")
     equal(cli("ZRANGE", key, 0, -1, "WITHSCORES").splitlines(), ["a", "1", "b", "2", "c", "3.5"])
@@ -160,22 +162,22 @@ def sorted_sets(cli, resp3_cli, key, other):
     equal(cli("ZRANGEBYSCORE", key, "(1", "+inf").splitlines(), ["b", "c"])
     equal(cli("ZRANGE", key, "(1", 3, "BYSCORE"), "b")
     equal(cli.lines(f"ZINCRBY {key} 0.5 a", f"ZSCORE {key} a", f"ZRANK {key} c"), ["1.5", "1.5", "2"])
-    equal(cli.lines(f"ZADD {other} 10 a", f"ZUNIONSTORE {other} 2 {key} {other} WEIGHTS 2 1"), ["1", "3"])
-    equal(cli("ZSCORE", other, "a"), "13")
+    equal(cli.lines(f"ZADD {other_key} 10 a", f"ZUNIONSTORE {other_key} 2 {key} {other_key} WEIGHTS 2 1"), ["1", "3"])
+    equal(cli("ZSCORE", other_key, "a"), "13")
     equal(cli("ZPOPMIN", key).splitlines(), ["a", "1.5"])
 
 
-def lists(cli, resp3_cli, key, other):
+def check_lists(cli, resp3_cli, key, other_key):
     """Tests list commands, and leaves one-element lists at `key` and `other`."""
     equal(cli.lines(f"RPUSH {key} b c d", f"LPUSH {key} a"), ["3", "4"])
     equal(cli("LRANGE", key, 0, -1).splitlines(), ["a", "b", "c", "d"])
     equal(cli.lines(f"LINDEX {key} -1", f"LPOS {key} c", f"LLEN {key}"), ["d", "2", "4"])
     equal(resp3_cli("LPOP", key, 2), '1) "a"\n2) "b"')
     equal(cli.lines(f"RPUSH {key} e f", f"RPOP {key}", f"LTRIM {key} 1 -1"), ["4", "f", "OK"])
-    equal(cli("LMOVE", key, other, "LEFT", "RIGHT"), "d")
+    equal(cli("LMOVE", key, other_key, "LEFT", "RIGHT"), "d")
 
 
-def binary(job):
+def binary_case(job):
     """Every byte value is read back unchanged. The option `-x` takes the value from standard input."""
     cli, key, all_bytes = Cli(job.entry), job.key("binary"), bytes(range(256)) + b"\r\n\x00"
     equal(cli("-x", "SET", key, stdin=all_bytes), "OK")
@@ -184,7 +186,7 @@ def binary(job):
     equal(cli("DEL", key), "1")
 
 
-def empty(job):
+def empty_case(job):
     """An empty string is distinct from nil."""
     cli, key = Cli(job.entry, "--no-raw"), job.key("empty")
     equal(cli("GET", key), "(nil)")
@@ -194,7 +196,7 @@ def empty(job):
     equal(cli("DEL", key), "(integer) 1")
 
 
-def unicode(job):
+def unicode_case(job):
     """Keys and values may contain non-ASCII characters."""
     cli = Cli(job.entry)
     for name in ("ключ", "鍵", "🔑 clé"):
@@ -213,44 +215,44 @@ def check_value_round_trip(job, case, size):
     equal(cli("DEL", key), "1")
 
 
-def one_mib(job):
+def one_mib_case(job):
     """A value of 1 MiB."""
     check_value_round_trip(job, "1mib", 1 << 20)
 
 
-def sixty_four_mib(job):
+def sixty_four_mib_case(job):
     """A value of 64 MiB."""
     check_value_round_trip(job, "64mib", 64 << 20)
 
 
-def pipe(job):
+def pipeline_case(job):
     """Mass insertion with `--pipe`, which reads RESP-encoded commands from standard input."""
     cli = Cli(job.entry)
-    commands = [("SET", job.untagged_key("pipeline", i), f"v{i}") for i in range(job.many)]
+    commands = [("SET", job.untagged_key("pipeline", i), f"v{i}") for i in range(job.item_count)]
     text = cli("--pipe", stdin=b"".join(map(encode, commands)))
-    equal(text.splitlines()[-1], f"errors: 0, replies: {job.many}")
-    equal(cli("GET", job.untagged_key("pipeline", job.many - 1)), f"v{job.many - 1}")
-    commands = [("DEL", job.untagged_key("pipeline", i)) for i in range(job.many)]
+    equal(text.splitlines()[-1], f"errors: 0, replies: {job.item_count}")
+    equal(cli("GET", job.untagged_key("pipeline", job.item_count - 1)), f"v{job.item_count - 1}")
+    commands = [("DEL", job.untagged_key("pipeline", i)) for i in range(job.item_count)]
     text = cli("--pipe", stdin=b"".join(map(encode, [*commands, ("NOSUCH",)])), status=1)
-    equal(text.splitlines()[-1], f"errors: 1, replies: {job.many + 1}")
+    equal(text.splitlines()[-1], f"errors: 1, replies: {job.item_count + 1}")
 
 
-def expiry(job):
+def expiry_case(job):
     """Keys expire on time, and the EXPIRE commands honor the options NX, XX, GT and LT."""
     cli, key = Cli(job.entry), job.key("expiry")
     equal(cli("SET", key, "v", "PX", 300), "OK")
     deadline = time.monotonic() + 3
     while cli("EXISTS", key) == "1":
-        between(time.monotonic(), 0, deadline, "clock (the key must expire before the deadline)")
+        between(time.monotonic(), 0, deadline, "the time at which the key still exists, although it should have expired")
     equal(cli.lines(f"TTL {key}", f"GET {key}", f"EXPIRE {key} 10"), ["-2", "", "0"])
     equal(cli("SET", key, "v"), "OK")
-    arguments = ("100 XX", "100 NX", "50 GT", "200 GT", "150 LT")
-    equal(cli.lines(*(f"EXPIRE {key} {each}" for each in arguments)), ["0", "1", "0", "1", "1"])
+    ttls_and_options = ("100 XX", "100 NX", "50 GT", "200 GT", "150 LT")
+    equal(cli.lines(*(f"EXPIRE {key} {ttl_and_option}" for ttl_and_option in ttls_and_options)), ["0", "1", "0", "1", "1"])
     between(int(cli("TTL", key)), 147, 150, "TTL")
     equal(cli.lines(f"PERSIST {key}", f"TTL {key}", f"EXPIREAT {key} 1", f"EXISTS {key}"), ["1", "-1", "1", "0"])
 
 
-def counters(job):
+def counters_case(job):
     """INCR and related commands, including an INCR that the option `-r` repeats 100 times."""
     cli, key = Cli(job.entry), job.key("counters")
     equal(cli("INCR", key), "1")
@@ -262,7 +264,7 @@ def counters(job):
     equal(cli("DEL", key), "1")
 
 
-def mget(job):
+def mget_case(job):
     """MSET and MGET of keys in many slots."""
     cli, keys = Cli(job.entry), [job.untagged_key("mget", i) for i in range(20)]
     equal(cli("MSET", *(arg for i, key in enumerate(keys) for arg in (key, i))), "OK")
@@ -272,7 +274,7 @@ def mget(job):
     equal(cli("DEL", *keys), "20")
 
 
-def del_exists(job):
+def del_exists_case(job):
     """DEL, UNLINK, EXISTS and TOUCH reply with the correct number of keys."""
     cli, (a, b, c) = Cli(job.entry), (job.untagged_key("del", i) for i in "abc")
     equal(cli("MSET", a, 1, b, 2, c, 3), "OK")
@@ -283,19 +285,19 @@ def del_exists(job):
     equal(cli("EXISTS", a, b, c), "0")
 
 
-def scan(job):
-    """After `job.many` keys have been written, `--scan --pattern` prints each of them once."""
+def scan_case(job):
+    """After `job.item_count` keys have been written, `--scan --pattern` prints each of them once."""
     cli = Cli(job.entry)
-    keys = {job.untagged_key("scan", i) for i in range(job.many)}
+    keys = {job.untagged_key("scan", i) for i in range(job.item_count)}
     cli("--pipe", stdin=b"".join(encode(("SET", key, "v")) for key in keys))
-    found = cli("--scan", "--pattern", job.untagged_key("scan", "*")).splitlines()
-    equal(len(found), job.many, "keys printed")
-    equal(set(found) == keys, True, "the keys printed are the keys written")
+    found_keys = cli("--scan", "--pattern", job.untagged_key("scan", "*")).splitlines()
+    equal(len(found_keys), job.item_count, "keys printed")
+    equal(set(found_keys) == keys, True, "the keys printed are the keys written")
     cli("--pipe", stdin=b"".join(encode(("UNLINK", key)) for key in keys))
     equal(cli("--scan", "--pattern", job.untagged_key("scan", "*")), "")
 
 
-def errors(job):
+def errors_case(job):
     """Error messages match Redis's. With `-e`, an error reply also makes redis-cli exit with status 1."""
     cli, key = Cli(job.entry), job.key("errors")
     equal(cli("SET", key, "text"), "OK")
@@ -315,41 +317,41 @@ def errors(job):
     equal(cli("DEL", key), "1")
 
 
-def unknown(job):
+def unknown_case(job):
     """An unknown command gets an error reply, and the connection stays open."""
-    found = Cli(job.entry).lines("CLIENT ID", "FOO.BAR x", "CLIENT ID")
-    lines = [line for line in found if line]
+    output_lines = Cli(job.entry).lines("CLIENT ID", "FOO.BAR x", "CLIENT ID")
+    lines = [line for line in output_lines if line]
     equal(lines[1], "ERR unknown command 'FOO.BAR', with args beginning with: 'x' ")
     equal(lines[2], lines[0], "CLIENT ID after an unknown command")
 
 
-def reconnect(job):
+def reconnect_case(job):
     """An interactive session reconnects after CLIENT KILL closes its connection."""
     session, other_cli = Terminal(Cli(job.entry).command), Cli(job.entry)
     with session:
         session.read_until("> ")
-        before = session.enter("CLIENT ID", "(integer) ").split()[0]
-        equal(other_cli("CLIENT", "KILL", "ID", before), "1")
+        old_client_id = session.enter("CLIENT ID", "(integer) ").split()[0]
+        equal(other_cli("CLIENT", "KILL", "ID", old_client_id), "1")
         session.enter("PING", "\n")  # redis-cli 7.0 reports the lost connection, and reconnects on the next command
-        after = session.enter("CLIENT ID", "(integer) ").split()[0]
-        equal(after != before, True, "CLIENT ID has changed")
+        new_client_id = session.enter("CLIENT ID", "(integer) ").split()[0]
+        equal(new_client_id != old_client_id, True, "CLIENT ID has changed")
 
 
-def databases(job):
+def databases_case(job):
     """Each database has its own keys, whether the database is selected with `-n` or with SELECT."""
-    zero, nine, key = Cli(job.entry), Cli(job.entry, "-n", "9"), job.key("databases")
-    equal(zero("SET", key, "0"), "OK")
-    equal(nine("EXISTS", key), "0")
-    equal(nine("SET", key, "9"), "OK")
-    equal(zero.lines(f"GET {key}", "SELECT 9", f"GET {key}"), ["0", "OK", "9"])
-    if job.flush:
-        equal(nine("FLUSHDB"), "OK")
-        equal(nine("DBSIZE"), "0")
-    equal(nine("DEL", key), "0" if job.flush else "1")
-    equal(zero("DEL", key), "1")
+    db0, db9, key = Cli(job.entry), Cli(job.entry, "-n", "9"), job.key("databases")
+    equal(db0("SET", key, "0"), "OK")
+    equal(db9("EXISTS", key), "0")
+    equal(db9("SET", key, "9"), "OK")
+    equal(db0.lines(f"GET {key}", "SELECT 9", f"GET {key}"), ["0", "OK", "9"])
+    if job.may_flush:
+        equal(db9("FLUSHDB"), "OK")
+        equal(db9("DBSIZE"), "0")
+    equal(db9("DEL", key), "0" if job.may_flush else "1")
+    equal(db0("DEL", key), "1")
 
 
-def nodes(job):
+def nodes_case(job):
     """A write acknowledged by one node is visible on every node."""
     clis = [Cli(address) for address in job.nodes]
     for i, writer in enumerate(clis):
@@ -360,7 +362,7 @@ def nodes(job):
         equal([reader("EXISTS", key) for reader in clis], ["0"] * len(clis))
 
 
-def resp3(job):
+def resp3_case(job):
     """With `-3`, redis-cli uses RESP3, and its output shows that the replies have the expected types."""
     cli, key = Cli(job.entry, "-3", "--no-raw"), job.key("resp3")
     equal(cli("PING"), "PONG")
@@ -372,7 +374,7 @@ def resp3(job):
     equal(cli("DEL", key), "(integer) 1")
 
 
-def follow_redirects(job):
+def follow_redirects_case(job):
     """With `-c` (follow cluster redirects), any key can be accessed through any node.
 
     A Gyre node executes commands on any key, whereas a Redis Cluster node redirects the client if the key
@@ -386,7 +388,7 @@ def follow_redirects(job):
         equal(cli("DEL", key), "1")
 
 
-def formats(job):
+def formats_case(job):
     """The options for input formats (`-X`, `--quoted-input`) and output formats (`--csv`, `--json`, `-d`)."""
     key = job.key("formats")
     equal(Cli(job.entry)("-X", "value", "SET", key, "value", stdin=b"from stdin"), "OK")
@@ -398,21 +400,21 @@ def formats(job):
     equal(Cli(job.entry)("DEL", key), "1")
 
 
-def bigkeys(job):
+def bigkeys_case(job):
     """`--bigkeys`, which runs SCAN, TYPE and STRLEN on all keys."""
-    key_report(job, "--bigkeys", "Biggest string found", "has 5000 bytes")
+    check_biggest_key_report(job, "--bigkeys", "Biggest string found", "has 5000 bytes")
 
 
-def memkeys(job):
+def memkeys_case(job):
     """`--memkeys`, which runs SCAN, TYPE and MEMORY USAGE on all keys."""
-    key_report(job, "--memkeys", "Biggest string found", "bytes")
+    check_biggest_key_report(job, "--memkeys", "Biggest string found", "bytes")
 
 
-def key_report(job, option, *expected):
+def check_biggest_key_report(job, option, *expected):
     """Writes 100 strings, one of them much longer than the rest, and runs redis-cli with `option`.
 
-    The output line about the biggest string must contain the key of the long string, and every text in
-    `expected`.
+    The output line about the biggest string must contain the key of the long string, as well as each of the
+    `expected` substrings.
     """
     cli, keys = Cli(job.entry), [job.untagged_key("report", i) for i in range(100)]
     cli("MSET", *(arg for i, key in enumerate(keys) for arg in (key, "v" * (5000 if i == 42 else 9))))
@@ -423,17 +425,20 @@ def key_report(job, option, *expected):
     equal(cli("DEL", *keys), "100")
 
 
-def stat(job):
-    """`--stat` prints one line of INFO statistics per interval. The test reads a few lines, and then kills redis-cli."""
-    with Terminal([*Cli(job.entry).command, "--stat", "-i", "0.1"]) as terminal:
-        terminal.read_until("keys       mem      clients")
-        text = terminal.lines(4)
+def stat_case(job):
+    """`--stat` prints one line of INFO statistics per interval.
+
+    The test reads a few lines, and then kills redis-cli.
+    """
+    with Terminal([*Cli(job.entry).command, "--stat", "-i", "0.1"]) as session:
+        session.read_until("keys       mem      clients")
+        text = session.read_lines(4)
     rows = [line.split() for line in text if line.strip() and line.split()[0].isdigit()]
-    equal(len(rows) >= 3, True, f"lines of --stat: {text}")
-    equal(rows[0][1][-1] in "BKMG", True, f"memory in {rows[0]}")
+    equal(len(rows) >= 3, True, f"at least 3 lines of statistics in {text}")
+    equal(rows[0][1][-1] in "BKMG", True, f"the memory column ends with a unit in {rows[0]}")
 
 
-def latency(job):
+def latency_case(job):
     """`--latency` measures for one second.
 
     It then prints the minimum, maximum and average latency, and the number of samples.
@@ -443,7 +448,7 @@ def latency(job):
     between(int(numbers[3]), 10, 1 << 40, "samples")
 
 
-def terminal(job):
+def terminal_case(job):
     """An interactive session shows replies, errors, `help` texts, and the database number in the prompt.
 
     While a command is being typed, redis-cli also shows the command's syntax, which it gets from
@@ -472,10 +477,11 @@ os.environ["TERM"] = "xterm"
 os.environ["REDISCLI_HISTFILE"] = "/dev/null"
 os.environ["REDISCLI_RCFILE"] = "/dev/null"
 run({
-    "connect": connect, "set": set_options, "strings": strings, "collections": collections,
-    "binary": binary, "empty": empty, "unicode": unicode, "1mib": one_mib, "64mib": sixty_four_mib,
-    "pipeline": pipe, "expiry": expiry, "counters": counters, "mget-mset": mget, "del-exists": del_exists,
-    "scan": scan, "errors": errors, "unknown": unknown, "reconnect": reconnect, "databases": databases,
-    "nodes": nodes, "resp3": resp3, "follow": follow_redirects, "formats": formats, "bigkeys": bigkeys,
-    "memkeys": memkeys, "stat": stat, "latency": latency, "terminal": terminal,
+    "connect": connect_case, "set": set_case, "strings": strings_case, "collections": collections_case,
+    "binary": binary_case, "empty": empty_case, "unicode": unicode_case, "1mib": one_mib_case,
+    "64mib": sixty_four_mib_case, "pipeline": pipeline_case, "expiry": expiry_case, "counters": counters_case,
+    "mget-mset": mget_case, "del-exists": del_exists_case, "scan": scan_case, "errors": errors_case,
+    "unknown": unknown_case, "reconnect": reconnect_case, "databases": databases_case, "nodes": nodes_case,
+    "resp3": resp3_case, "follow": follow_redirects_case, "formats": formats_case, "bigkeys": bigkeys_case,
+    "memkeys": memkeys_case, "stat": stat_case, "latency": latency_case, "terminal": terminal_case,
 })  # fmt: skip

@@ -3,11 +3,11 @@
 The modes `redis-py-resp2` and `redis-py-resp3` use the blocking client, and `redis-py-asyncio` uses the
 asyncio client. `redis-py-cluster` and `redis-py-cluster-asyncio` use the blocking and the asyncio Redis
 Cluster client. All these clients have the same method names, so each case is written once, as a coroutine.
-The class `Blocking` makes the methods of a blocking client awaitable.
+The class `AwaitableWrapper` makes the methods of a blocking client awaitable.
 
 A runner is a program that runs test cases with one client (see `compat/README.md`). Each case receives a `job`
 (`harness.runner.Job`), which holds the settings of the run: for example, `job.entry` is the address of the
-node to connect to, and `job.many` is the size of the cases that use many keys or commands.
+node to connect to, and `job.item_count` is the number of keys or commands in bulk cases such as `scan`.
 Throughout this file, `r` is the client under test.
 """
 
@@ -27,7 +27,7 @@ from harness.runner import between, equal, patterned_bytes, run
 TIMEOUT_S = 30
 
 
-class Blocking:
+class AwaitableWrapper:
     """Wraps a blocking client or subscriber, so that its methods can be awaited."""
 
     def __init__(self, inner):
@@ -42,37 +42,37 @@ class Blocking:
         return call
 
 
-def connect(job, address=None, db=0):
+def create_client(job, address=None, db=0):
     """Creates the kind of client that `job.client` specifies."""
     host, port = split_address(address or job.entry)
     options = {"socket_timeout": TIMEOUT_S}
     if job.client == "redis-py-cluster":
-        return Blocking(redis.RedisCluster(startup_nodes=[ClusterNode(host, port)], **options))
+        return AwaitableWrapper(redis.RedisCluster(startup_nodes=[ClusterNode(host, port)], **options))
     if job.client == "redis-py-cluster-asyncio":
         return redis.asyncio.RedisCluster(startup_nodes=[AsyncClusterNode(host, port)], **options)
     if job.client == "redis-py-asyncio":
         return redis.asyncio.Redis(host=host, port=port, db=db, protocol=3, **options)
     protocol = 2 if job.client == "redis-py-resp2" else 3
-    return Blocking(redis.Redis(host=host, port=port, db=db, protocol=protocol, **options))
+    return AwaitableWrapper(redis.Redis(host=host, port=port, db=db, protocol=protocol, **options))
 
 
 @contextlib.asynccontextmanager
-async def client(job, address=None, db=0):
+async def open_client(job, address=None, db=0):
     """Opens the kind of client that `job.client` specifies, and closes it when the `with` block ends."""
-    opened = connect(job, address, db)
+    new_client = create_client(job, address, db)
     try:
-        yield opened
+        yield new_client
     finally:
-        closer = "close" if isinstance(opened, Blocking) else "aclose"
-        await getattr(opened, closer)()
+        close_method = "close" if isinstance(new_client, AwaitableWrapper) else "aclose"
+        await getattr(new_client, close_method)()
 
 
-def pipeline_of(r):
+def new_pipeline(r):
     """Returns a pipeline that does not use MULTI.
 
     In every client mode, the methods that add commands to the pipeline are called without `await`.
     """
-    return (r.inner if isinstance(r, Blocking) else r).pipeline(transaction=False)
+    return (r.inner if isinstance(r, AwaitableWrapper) else r).pipeline(transaction=False)
 
 
 async def execute(pipe, raise_on_error=True):
@@ -86,7 +86,7 @@ def is_cluster(job):
     return "cluster" in job.client
 
 
-async def raises(awaitable, text):
+async def expect_error(awaitable, text):
     """Fails unless the reply is an error whose message begins with `text`."""
     try:
         reply = await awaitable
@@ -99,11 +99,11 @@ async def raises(awaitable, text):
 
 async def connect_case(job):
     """PING, ECHO, INFO, DBSIZE and TIME. A cluster client must discover and reach all three nodes."""
-    async with client(job) as r:
+    async with open_client(job) as r:
         if is_cluster(job):
-            if not isinstance(r, Blocking):
+            if not isinstance(r, AwaitableWrapper):
                 await r.initialize()
-            nodes = (r.inner if isinstance(r, Blocking) else r).get_nodes()
+            nodes = (r.inner if isinstance(r, AwaitableWrapper) else r).get_nodes()
             equal(len(nodes), 3, "nodes discovered")
             for node in nodes:
                 equal(await r.ping(target_nodes=node), True)
@@ -121,7 +121,7 @@ async def connect_case(job):
 async def set_case(job):
     """Every option of SET."""
     key = job.key("set", "k")
-    async with client(job) as r:
+    async with open_client(job) as r:
         equal(await r.set(key, "1"), True)
         equal(await r.get(key), b"1")
         equal(await r.ttl(key), -1)
@@ -156,8 +156,8 @@ async def set_case(job):
 
 async def strings_case(job):
     """String commands other than SET, and generic key commands such as TYPE, RENAME and COPY."""
-    key, other = job.key("strings", "k"), job.key("strings", "other")
-    async with client(job) as r:
+    key, other_key = job.key("strings", "k"), job.key("strings", "other")
+    async with open_client(job) as r:
         equal(await r.setnx(key, "Hello"), True)
         equal(await r.setnx(key, "no"), False)
         equal(await r.append(key, " World"), 11)
@@ -176,35 +176,35 @@ async def strings_case(job):
         equal(await r.get(key), b"q")
         equal(await r.getbit(key, 7), 1)
         equal(await r.bitcount(key), 4)
-        equal(await r.rename(key, other), True)
+        equal(await r.rename(key, other_key), True)
         equal(await r.exists(key), 0)
-        between(await r.ttl(other), 95, 100, "TTL after RENAME")
-        equal(await r.copy(other, key), True)
-        equal(await r.renamenx(key, other), False)
+        between(await r.ttl(other_key), 95, 100, "TTL after RENAME")
+        equal(await r.copy(other_key, key), True)
+        equal(await r.renamenx(key, other_key), False)
         equal(await r.getdel(key), b"q")
         equal(await r.getdel(key), None)
         equal(await r.get(key), None)
-        equal(await r.delete(other), 1)
+        equal(await r.delete(other_key), 1)
 
 
 async def collections_case(job):
     """Hash, set, sorted set and list commands, and generic commands such as TYPE and EXPIRE on such keys."""
-    names = ("hash", "set", "zset", "list")
-    keys = [job.key("collections", name) for name in names]
-    async with client(job) as r:
-        for test_commands, key in zip((hashes, sets, sorted_sets, lists), keys):
-            await test_commands(r, key, f"{key}:other")
-        equal([await r.type(key) for key in keys], [name.encode() for name in names])
+    type_names = ("hash", "set", "zset", "list")
+    keys = [job.key("collections", name) for name in type_names]
+    async with open_client(job) as r:
+        for check_commands, key in zip((check_hashes, check_sets, check_sorted_sets, check_lists), keys):
+            await check_commands(r, key, f"{key}:other")
+        equal([await r.type(key) for key in keys], [name.encode() for name in type_names])
         equal(await r.expire(keys[0], 100), True)
         between(await r.ttl(keys[0]), 98, 100, "TTL of a hash")
-        await raises(r.get(keys[0]), "WRONGTYPE Operation against a key")
-        await raises(r.lpush(keys[1], "x"), "WRONGTYPE Operation against a key")
+        await expect_error(r.get(keys[0]), "WRONGTYPE Operation against a key")
+        await expect_error(r.lpush(keys[1], "x"), "WRONGTYPE Operation against a key")
         equal(await r.rpop(keys[3]), b"e", "RPOP of the only remaining element")
         equal(await r.exists(keys[3]), 0, "EXISTS of an emptied list")
         equal(await r.delete(*keys, *(f"{key}:other" for key in keys)), 6)
 
 
-async def hashes(r, key, _):
+async def check_hashes(r, key, _):
     """Tests hash commands, and leaves a hash at `key`."""
     equal(await r.hset(key, mapping={"a": 1, "b": 2, "c": "text"}), 3)
     equal(await r.hset(key, "a", "1", mapping={"d": 4.5}), 1)
@@ -220,44 +220,46 @@ async def hashes(r, key, _):
     equal(await r.hscan(key, count=100), (0, {b"b": b"42", b"d": b"4.75"}))
 
 
-async def sets(r, key, other):
+async def check_sets(r, key, other_key):
     """Tests set commands, and leaves sets at `key` and `other`."""
     equal(await r.sadd(key, "a", "b", "c"), 3)
     equal(await r.sadd(key, "c"), 0)
     equal(await r.smembers(key), {b"a", b"b", b"c"})
     equal([bool(await r.sismember(key, member)) for member in "ax"], [True, False])
     equal(await r.srem(key, "a", "none"), 1)
-    equal(await r.sadd(other, "c", "d"), 2)
-    equal(await r.sinter([key, other]), {b"c"})
+    equal(await r.sadd(other_key, "c", "d"), 2)
+    equal(await r.sinter([key, other_key]), {b"c"})
     cursor, page = await r.sscan(key, count=100)
     equal((cursor, sorted(page)), (0, [b"b", b"c"]))
     equal(await r.spop(key) in (b"b", b"c"), True, "SPOP")
     equal(await r.scard(key), 1)
 
 
-async def sorted_sets(r, key, other):
+async def check_sorted_sets(r, key, other_key):
     """Tests sorted set commands, and leaves sorted sets at `key` and `other`."""
     equal(await r.zadd(key, {"a": 1, "b": 2, "c": 3.5}), 3)
     equal(await r.zadd(key, {"a": 1.25, "b": 2}, ch=True), 1)
-    equal(pairs(await r.zrange(key, 0, -1, withscores=True)), [(b"a", 1.25), (b"b", 2.0), (b"c", 3.5)])
+    equal(as_tuples(await r.zrange(key, 0, -1, withscores=True)), [(b"a", 1.25), (b"b", 2.0), (b"c", 3.5)])
     equal(await r.zrange(key, 0, 0, desc=True), [b"c"])
     equal(await r.zrangebyscore(key, "(1.25", "+inf"), [b"b", b"c"])
     equal(await r.zincrby(key, 0.5, "a"), 1.75)
     equal([await r.zscore(key, member) for member in ("a", "none")], [1.75, None])
     equal([await r.zrank(key, member) for member in ("c", "none")], [2, None])
-    equal(await r.zadd(other, {"a": 10}), 1)
-    equal(await r.zunionstore(other, {key: 2, other: 1}), 3)
-    equal(await r.zscore(other, "a"), 13.5)
-    equal(pairs(await r.zpopmin(key, 1)), [(b"a", 1.75)])
+    equal(await r.zadd(other_key, {"a": 10}), 1)
+    equal(await r.zunionstore(other_key, {key: 2, other_key: 1}), 3)
+    equal(await r.zscore(other_key, "a"), 13.5)
+    equal(as_tuples(await r.zpopmin(key, 1)), [(b"a", 1.75)])
     equal(await r.zcard(key), 2)
 
 
-def pairs(replies):
-    """Converts member-score pairs to tuples, because redis-py returns them as lists with RESP3."""
-    return [tuple(each) for each in replies]
+def as_tuples(replies):
+    """Converts member-score pairs to tuples. redis-py returns them as tuples with RESP2, but as lists with
+    RESP3.
+    """
+    return [tuple(pair) for pair in replies]
 
 
-async def lists(r, key, other):
+async def check_lists(r, key, other_key):
     """Tests list commands, and leaves one-element lists at `key` and `other`."""
     equal(await r.rpush(key, "b", "c", "d"), 3)
     equal(await r.lpush(key, "a"), 4)
@@ -268,7 +270,7 @@ async def lists(r, key, other):
     equal(await r.rpush(key, "e", "f"), 4)
     equal(await r.rpop(key), b"f")
     equal(await r.ltrim(key, 1, -1), True)
-    equal(await r.lmove(key, other, "LEFT", "RIGHT"), b"d")
+    equal(await r.lmove(key, other_key, "LEFT", "RIGHT"), b"d")
     equal(await r.llen(key), 1)
 
 
@@ -276,7 +278,7 @@ async def binary_case(job):
     """Keys and values may contain every byte value."""
     all_bytes = bytes(range(256)) + b"\r\n$5\r\n\x00"
     key = job.key("binary").encode() + all_bytes
-    async with client(job) as r:
+    async with open_client(job) as r:
         equal(await r.set(key, all_bytes), True)
         equal(await r.get(key), all_bytes)
         equal(await r.strlen(key), len(all_bytes))
@@ -288,7 +290,7 @@ async def binary_case(job):
 async def empty_case(job):
     """An empty string is distinct from nil, which is the reply for a missing key."""
     key = job.key("empty")
-    async with client(job) as r:
+    async with open_client(job) as r:
         equal(await r.get(key), None)
         equal(await r.strlen(key), 0)
         equal(await r.set(key, b""), True)
@@ -302,7 +304,7 @@ async def empty_case(job):
 
 async def unicode_case(job):
     """Keys and values may contain non-ASCII characters."""
-    async with client(job) as r:
+    async with open_client(job) as r:
         for name in ("ключ", "鍵", "🔑 clé", "a\u0301", "مفتاح"):
             key = job.key("unicode", name)
             equal(await r.set(key, name * 3), True)
@@ -314,61 +316,61 @@ async def unicode_case(job):
 async def check_value_round_trip(job, case, size):
     """A value of `size` bytes is read back unchanged by GET, and its last bytes by GETRANGE."""
     key, value = job.key(case), patterned_bytes(size)
-    async with client(job) as r:
+    async with open_client(job) as r:
         equal(await r.set(key, value), True)
-        got = await r.get(key)
-        equal(got == value, True, f"GET returns the {size} bytes unchanged (got {len(got or b'')} bytes)")
+        returned_value = await r.get(key)
+        equal(returned_value == value, True, f"GET returns the {size} bytes unchanged (got {len(returned_value or b'')} bytes)")
         equal(await r.strlen(key), size)
         equal(await r.getrange(key, size - 5, -1), value[-5:])
         equal(await r.delete(key), 1)
         equal(await r.get(key), None)
 
 
-async def one_mib(job):
+async def one_mib_case(job):
     """A value of 1 MiB."""
     await check_value_round_trip(job, "1mib", 1 << 20)
 
 
-async def sixty_four_mib(job):
+async def sixty_four_mib_case(job):
     """A value of 64 MiB."""
     await check_value_round_trip(job, "64mib", 64 << 20)
 
 
 async def pipeline_case(job):
-    """The replies to a pipeline of `job.many` commands arrive in order.
+    """The replies to a pipeline of `job.item_count` commands arrive in order.
 
     A command that fails does not affect the other commands in its pipeline.
     """
-    async with client(job) as r:
-        pipe = pipeline_of(r)
-        half = job.many // 2
-        for i in range(half):
+    async with open_client(job) as r:
+        pipe = new_pipeline(r)
+        key_count = job.item_count // 2
+        for i in range(key_count):
             pipe.set(job.untagged_key("pipeline", i), i)
             pipe.get(job.untagged_key("pipeline", i))
         replies = await execute(pipe)
-        equal(len(replies), half * 2)
-        equal(replies[0::2], [True] * half, "SET replies")
-        equal(replies[1::2], [str(i).encode() for i in range(half)], "GET replies")
-        pipe = pipeline_of(r)
+        equal(len(replies), key_count * 2)
+        equal(replies[0::2], [True] * key_count, "SET replies")
+        equal(replies[1::2], [str(i).encode() for i in range(key_count)], "GET replies")
+        pipe = new_pipeline(r)
         key = job.key("pipeline", "mixed")
         pipe.set(key, "text").incr(key).get(key)
         replies = await execute(pipe, raise_on_error=False)
         equal(replies[0], True)
         equal(isinstance(replies[1], redis.ResponseError), True, "only the INCR of a non-number fails")
         equal(replies[2], b"text")
-        pipe = pipeline_of(r)
-        for i in range(half):
+        pipe = new_pipeline(r)
+        for i in range(key_count):
             pipe.delete(job.untagged_key("pipeline", i))
-        equal(sum(await execute(pipe)), half, "keys deleted")
+        equal(sum(await execute(pipe)), key_count, "keys deleted")
 
 
 async def expiry_case(job):
     """Keys expire on time, and the EXPIRE commands honor the options NX, XX, GT and LT."""
     key = job.key("expiry")
-    async with client(job) as r:
+    async with open_client(job) as r:
         equal(await r.set(key, "v", px=300), True)
         equal(await r.get(key), b"v")
-        await wait_expired(r, key)
+        await wait_until_expired(r, key)
         equal(await r.exists(key), 0)
         equal(await r.ttl(key), -2)
         equal(await r.expire(key, 10), False)
@@ -392,7 +394,7 @@ async def expiry_case(job):
         equal(await r.get(key), None)
 
 
-async def wait_expired(r, key):
+async def wait_until_expired(r, key):
     """Waits up to three seconds for the key to expire."""
     deadline = time.monotonic() + 3
     while await r.get(key) is not None:
@@ -404,7 +406,7 @@ async def wait_expired(r, key):
 async def counters_case(job):
     """INCR and related commands, including a pipeline of 1,000 increments."""
     key = job.key("counters")
-    async with client(job) as r:
+    async with open_client(job) as r:
         equal(await r.incr(key), 1)
         equal(await r.incrby(key, 41), 42)
         equal(await r.decr(key), 41)
@@ -412,11 +414,11 @@ async def counters_case(job):
         equal(await r.get(key), b"-59")
         equal(await r.set(key, "9223372036854775806"), True)
         equal(await r.incr(key), 9223372036854775807)
-        await raises(r.incr(key), "increment or decrement would overflow")
+        await expect_error(r.incr(key), "increment or decrement would overflow")
         equal(await r.set(key, "10.5"), True)
         equal(await r.incrbyfloat(key, 0.1), 10.6)
         equal(await r.delete(key), 1)
-        pipe = pipeline_of(r)
+        pipe = new_pipeline(r)
         for _ in range(1000):
             pipe.incr(key)
         equal(await execute(pipe), list(range(1, 1001)), "1,000 pipelined INCRs")
@@ -425,10 +427,13 @@ async def counters_case(job):
 
 
 async def mget_case(job):
-    """MSET, MGET and MSETNX. The keys are in many slots for a standalone client, and in one slot for a cluster client."""
+    """MSET, MGET and MSETNX.
+
+    The keys are in many slots for a standalone client, and in one slot for a cluster client.
+    """
     make_key = job.key if is_cluster(job) else job.untagged_key
     keys = [make_key("mget", i) for i in range(100)]
-    async with client(job) as r:
+    async with open_client(job) as r:
         equal(await r.mset({key: f"v{i}" for i, key in enumerate(keys)}), True)
         values = [f"v{i}".encode() for i in range(100)]
         equal(await r.mget(keys), values)
@@ -444,7 +449,7 @@ async def del_exists_case(job):
     """DEL, UNLINK, EXISTS and TOUCH reply with the correct number of keys."""
     make_key = job.key if is_cluster(job) else job.untagged_key
     a, b, c = (make_key("del", i) for i in "abc")
-    async with client(job) as r:
+    async with open_client(job) as r:
         await r.mset({a: 1, b: 2, c: 3})
         equal(await r.exists(a, b, c, make_key("del", "none")), 3)
         equal(await r.exists(a, a), 2, "EXISTS of one key twice")
@@ -457,33 +462,33 @@ async def del_exists_case(job):
 
 
 async def scan_case(job):
-    """After `job.many` keys have been written, SCAN with a pattern finds exactly those keys.
+    """After `job.item_count` keys have been written, SCAN with a pattern finds exactly those keys.
 
     A standalone client sees each key once. A cluster client scans every node and merges the results. Each
     Gyre node returns the keys of the whole cluster, so a cluster client sees duplicates, which SCAN allows.
     """
-    expected = {job.untagged_key("scan", i).encode() for i in range(job.many)}
-    async with client(job) as r:
-        pipe = pipeline_of(r)
-        for key in expected:
+    expected_keys = {job.untagged_key("scan", i).encode() for i in range(job.item_count)}
+    async with open_client(job) as r:
+        pipe = new_pipeline(r)
+        for key in expected_keys:
             pipe.set(key, "v")
         await execute(pipe)
-        found = await scan_all(r, job.untagged_key("scan", "*"))
-        equal(len(set(found)), len(expected), "distinct keys found")
-        equal(set(found) == expected, True, "the keys found are the keys written")
+        found_keys = await scan_all(r, job.untagged_key("scan", "*"))
+        equal(len(set(found_keys)), len(expected_keys), "distinct keys found")
+        equal(set(found_keys) == expected_keys, True, "the keys found are the keys written")
         if not is_cluster(job):
-            equal(len(found), len(expected), "keys found, including duplicates")
-        pipe = pipeline_of(r)
-        for key in expected:
+            equal(len(found_keys), len(expected_keys), "keys found, including duplicates")
+        pipe = new_pipeline(r)
+        for key in expected_keys:
             # With the asyncio cluster client, `pipe.unlink(key)` would not add a command to the pipeline.
             pipe.execute_command("UNLINK", key)
-        equal(sum(await execute(pipe)), len(expected), "keys unlinked")
+        equal(sum(await execute(pipe)), len(expected_keys), "keys unlinked")
         equal(await scan_all(r, job.untagged_key("scan", "*")), [], "keys found after UNLINK")
 
 
 async def scan_all(r, match):
     """Every key that `scan_iter` yields."""
-    if isinstance(r, Blocking):
+    if isinstance(r, AwaitableWrapper):
         return list(r.inner.scan_iter(match=match, count=1000))
     return [key async for key in r.scan_iter(match=match, count=1000)]
 
@@ -491,49 +496,49 @@ async def scan_all(r, match):
 async def errors_case(job):
     """Error messages match Redis's, and the connection remains usable after each error."""
     key = job.key("errors")
-    async with client(job) as r:
+    async with open_client(job) as r:
         await r.set(key, "text")
-        await raises(r.incr(key), "value is not an integer or out of range")
-        await raises(r.incrbyfloat(key, 1.0), "value is not a valid float")
-        await raises(r.execute_command("SET", key, "v", "BOGUS"), "syntax error")
-        await raises(r.execute_command("SET", key, "v", "EX", "0"), "invalid expire time in 'set' command")
-        await raises(r.execute_command("SET", key, "v", "NX", "XX"), "syntax error")
-        await raises(r.execute_command("GET", key, "more"), "wrong number of arguments for 'get' command")
-        await raises(r.execute_command("SETRANGE", key, "-1", "v"), "offset is out of range")
-        await raises(r.rename(job.key("errors", "none"), key), "no such key")
+        await expect_error(r.incr(key), "value is not an integer or out of range")
+        await expect_error(r.incrbyfloat(key, 1.0), "value is not a valid float")
+        await expect_error(r.execute_command("SET", key, "v", "BOGUS"), "syntax error")
+        await expect_error(r.execute_command("SET", key, "v", "EX", "0"), "invalid expire time in 'set' command")
+        await expect_error(r.execute_command("SET", key, "v", "NX", "XX"), "syntax error")
+        await expect_error(r.execute_command("GET", key, "more"), "wrong number of arguments for 'get' command")
+        await expect_error(r.execute_command("SETRANGE", key, "-1", "v"), "offset is out of range")
+        await expect_error(r.rename(job.key("errors", "none"), key), "no such key")
         equal(await r.get(key), b"text")
         equal(await r.delete(key), 1)
 
 
 async def unknown_case(job):
     """An unknown command gets an error reply, and the connection stays open."""
-    async with client(job) as r:
-        target = {}
+    async with open_client(job) as r:
+        routing = {}
         if is_cluster(job):
             await r.ping()
-            inner = r.inner if isinstance(r, Blocking) else r
-            target = {"target_nodes": inner.get_nodes()[0]}
-        before = await r.client_id(**target)
-        await raises(r.execute_command("FOO.BAR", "x", **target), "unknown command 'FOO.BAR'")
-        await raises(r.execute_command("CLIENT NOSUCH", **target), "unknown subcommand 'NOSUCH'")
-        equal(await r.client_id(**target), before, "CLIENT ID after unknown commands")
+            inner = r.inner if isinstance(r, AwaitableWrapper) else r
+            routing = {"target_nodes": inner.get_nodes()[0]}
+        old_client_id = await r.client_id(**routing)
+        await expect_error(r.execute_command("FOO.BAR", "x", **routing), "unknown command 'FOO.BAR'")
+        await expect_error(r.execute_command("CLIENT NOSUCH", **routing), "unknown subcommand 'NOSUCH'")
+        equal(await r.client_id(**routing), old_client_id, "CLIENT ID after unknown commands")
 
 
 async def reconnect_case(job):
     """The client reconnects automatically after CLIENT KILL closes its connection."""
     key = job.key("reconnect")
-    async with client(job) as r:
+    async with open_client(job) as r:
         equal(await r.set(key, "v"), True)
-        target = {}
+        routing = {}
         if is_cluster(job):
-            inner = r.inner if isinstance(r, Blocking) else r
-            target = {"target_nodes": inner.get_node_from_key(key)}
-        before = await r.client_id(**target)
-        kill = r.execute_command("CLIENT KILL", "ID", before, "SKIPME", "no", **target)
-        equal(int(await kill), 1, "CLIENT KILL")
-        equal(await eventually(lambda: r.get(key)), b"v")
-        after = await eventually(lambda: r.client_id(**target))
-        equal(after != before, True, "CLIENT ID has changed")
+            inner = r.inner if isinstance(r, AwaitableWrapper) else r
+            routing = {"target_nodes": inner.get_node_from_key(key)}
+        old_client_id = await r.client_id(**routing)
+        kill_reply = r.execute_command("CLIENT KILL", "ID", old_client_id, "SKIPME", "no", **routing)
+        equal(int(await kill_reply), 1, "CLIENT KILL")
+        equal(await retry_while_disconnected(lambda: r.get(key)), b"v")
+        new_client_id = await retry_while_disconnected(lambda: r.client_id(**routing))
+        equal(new_client_id != old_client_id, True, "CLIENT ID has changed")
         equal(await r.delete(key), 1)
 
 
@@ -543,17 +548,17 @@ async def rebalancing_case(job):
     The case runs until `compat/rebalancing.py` sets the key `rebalancing:done`.
     """
     rounds = 0
-    async with client(job) as r:
-        while await eventually(lambda: r.get("rebalancing:done")) is None:
+    async with open_client(job) as r:
+        while await retry_while_disconnected(lambda: r.get("rebalancing:done")) is None:
             rounds += 1
             for i in range(20):
                 key, value = job.untagged_key("rebalancing", i), f"{rounds}"
-                await eventually(lambda key=key, value=value: r.set(key, value))
-                equal(await eventually(lambda key=key: r.get(key)), value.encode(), key)
+                await retry_while_disconnected(lambda key=key, value=value: r.set(key, value))
+                equal(await retry_while_disconnected(lambda key=key: r.get(key)), value.encode(), key)
     between(rounds, 10, 1 << 62, "completed rounds of writing and reading all keys")
 
 
-async def eventually(request):
+async def retry_while_disconnected(request):
     """Returns the result of `request()`, retrying for up to five seconds if the client is disconnected."""
     deadline = time.monotonic() + 5
     while True:
@@ -568,32 +573,32 @@ async def eventually(request):
 async def databases_case(job):
     """Each database has its own keys, and FLUSHDB empties only the selected database.
 
-    FLUSHDB is tested only if the runner was started with `--flush`.
+    FLUSHDB is tested only if the runner was started with `--may-flush`.
     """
     key = job.key("databases")
-    async with client(job) as zero, client(job, db=9) as nine:
-        await zero.set(key, "0")
-        equal(await nine.get(key), None)
-        equal(await nine.set(key, "9"), True)
-        equal(await zero.get(key), b"0")
-        equal(await nine.get(key), b"9")
-        between(await nine.dbsize(), 1, 1 << 62, "DBSIZE of database 9")
-        if job.flush:
-            equal(await nine.flushdb(), True)
-            equal(await nine.dbsize(), 0, "DBSIZE after FLUSHDB")
-            equal(await nine.get(key), None)
-            equal(await nine.set(key, "again"), True)
-            equal(await nine.get(key), b"again", "a write after FLUSHDB")
-        equal(await nine.delete(key), 1)
-        equal(await zero.get(key), b"0", "database 0 is unchanged")
-        equal(await zero.delete(key), 1)
-        await raises(zero.execute_command("SELECT", "99"), "DB index is out of range")
+    async with open_client(job) as db0, open_client(job, db=9) as db9:
+        await db0.set(key, "0")
+        equal(await db9.get(key), None)
+        equal(await db9.set(key, "9"), True)
+        equal(await db0.get(key), b"0")
+        equal(await db9.get(key), b"9")
+        between(await db9.dbsize(), 1, 1 << 62, "DBSIZE of database 9")
+        if job.may_flush:
+            equal(await db9.flushdb(), True)
+            equal(await db9.dbsize(), 0, "DBSIZE after FLUSHDB")
+            equal(await db9.get(key), None)
+            equal(await db9.set(key, "again"), True)
+            equal(await db9.get(key), b"again", "a write after FLUSHDB")
+        equal(await db9.delete(key), 1)
+        equal(await db0.get(key), b"0", "database 0 is unchanged")
+        equal(await db0.delete(key), 1)
+        await expect_error(db0.execute_command("SELECT", "99"), "DB index is out of range")
 
 
 async def nodes_case(job):
     """A write acknowledged by one node is visible on every node."""
     async with contextlib.AsyncExitStack() as stack:
-        clients = [await stack.enter_async_context(client(job, address)) for address in job.nodes]
+        clients = [await stack.enter_async_context(open_client(job, address)) for address in job.nodes]
         for i, writer in enumerate(clients):
             for j in range(10):
                 key = job.untagged_key("nodes", f"{i}:{j}")
@@ -601,7 +606,7 @@ async def nodes_case(job):
                 for reader in clients:
                     equal(await reader.get(key), f"{i}-{j}".encode())
             counter = job.untagged_key("nodes", "counter")
-            equal([await each.incr(counter) for each in clients], [i * 3 + n for n in (1, 2, 3)])
+            equal([await node_client.incr(counter) for node_client in clients], [i * 3 + n for n in (1, 2, 3)])
         for reader in clients:
             equal(await reader.get(counter), b"9")
         equal(await clients[0].delete(counter), 1)
@@ -613,25 +618,25 @@ async def pubsub_case(job):
     """Channel and pattern subscribers on every node receive the messages published on any node."""
     channel, pattern = job.key("pubsub", "news"), job.key("pubsub", "n*")
     async with contextlib.AsyncExitStack() as stack:
-        clients = [await stack.enter_async_context(client(job, address)) for address in job.nodes]
+        clients = [await stack.enter_async_context(open_client(job, address)) for address in job.nodes]
         subscribers = []
-        for each in clients:
-            opened = each.inner.pubsub() if isinstance(each, Blocking) else each.pubsub()
-            subscribers.append(Blocking(opened) if isinstance(each, Blocking) else opened)
+        for node_client in clients:
+            pubsub = node_client.inner.pubsub() if isinstance(node_client, AwaitableWrapper) else node_client.pubsub()
+            subscribers.append(AwaitableWrapper(pubsub) if isinstance(node_client, AwaitableWrapper) else pubsub)
             await subscribers[-1].subscribe(channel)
             await subscribers[-1].psubscribe(pattern)
             equal([(await next_message(subscribers[-1]))["type"] for _ in range(2)], ["subscribe", "psubscribe"])
         for i, publisher in enumerate(clients):
             equal(await publisher.publish(channel, f"from {i}"), 2 * len(clients), "receivers")
             for subscriber in subscribers:
-                got = [await next_message(subscriber) for _ in range(2)]
-                equal([message["type"] for message in got], ["message", "pmessage"])
-                equal([message["data"] for message in got], [f"from {i}".encode()] * 2)
+                messages = [await next_message(subscriber) for _ in range(2)]
+                equal([message["type"] for message in messages], ["message", "pmessage"])
+                equal([message["data"] for message in messages], [f"from {i}".encode()] * 2)
             equal(await publisher.pubsub_numsub(channel), [(channel.encode(), len(clients))])
         for subscriber in subscribers:
             await subscriber.unsubscribe()
             equal((await next_message(subscriber))["type"], "unsubscribe")
-            await (subscriber.close() if isinstance(subscriber, Blocking) else subscriber.aclose())
+            await (subscriber.close() if isinstance(subscriber, AwaitableWrapper) else subscriber.aclose())
 
 
 async def next_message(subscriber):
@@ -646,9 +651,9 @@ async def next_message(subscriber):
 
 run({
     "connect": connect_case, "set": set_case, "strings": strings_case, "collections": collections_case,
-    "binary": binary_case, "empty": empty_case, "unicode": unicode_case, "1mib": one_mib,
-    "64mib": sixty_four_mib, "pipeline": pipeline_case, "expiry": expiry_case, "counters": counters_case, "mget-mset": mget_case,
-    "del-exists": del_exists_case, "scan": scan_case, "errors": errors_case, "unknown": unknown_case,
-    "reconnect": reconnect_case, "rebalancing": rebalancing_case, "databases": databases_case, "nodes": nodes_case,
-    "pubsub": pubsub_case,
+    "binary": binary_case, "empty": empty_case, "unicode": unicode_case, "1mib": one_mib_case,
+    "64mib": sixty_four_mib_case, "pipeline": pipeline_case, "expiry": expiry_case, "counters": counters_case,
+    "mget-mset": mget_case, "del-exists": del_exists_case, "scan": scan_case, "errors": errors_case,
+    "unknown": unknown_case, "reconnect": reconnect_case, "rebalancing": rebalancing_case,
+    "databases": databases_case, "nodes": nodes_case, "pubsub": pubsub_case,
 })  # fmt: skip

@@ -16,30 +16,30 @@ def main(port, ca, certificate, key):
     """Runs all checks against the nodes on `port` and the next two ports. `ca`, `certificate` and `key` are
     the paths of the CA certificate, the client's certificate and the client's private key.
     """
-    tls = {"host": "127.0.0.1", "ssl": True, "ssl_ca_certs": ca}
-    with_certificate = {**tls, "ssl_certfile": certificate, "ssl_keyfile": key}
-    client = redis.Redis(port=port, **tls)
-    other = redis.Redis(port=port + 1, **with_certificate)
+    tls_options = {"host": "127.0.0.1", "ssl": True, "ssl_ca_certs": ca}
+    tls_options_with_certificate = {**tls_options, "ssl_certfile": certificate, "ssl_keyfile": key}
+    client = redis.Redis(port=port, **tls_options)
+    other_client = redis.Redis(port=port + 1, **tls_options_with_certificate)
     client.set("long", LONG_VALUE)
-    assert other.get("long") == LONG_VALUE
+    assert other_client.get("long") == LONG_VALUE
     pipeline = client.pipeline(transaction=False)
     for number in range(10_000):
         pipeline.set(f"many:{number}", number)
     assert all(pipeline.execute())
-    check_connection_pool(other)
-    check_pubsub(client, other)
-    check_cluster_client(port, with_certificate)
+    check_connection_pool(other_client)
+    check_pubsub(client, other_client)
+    check_cluster_client(port, tls_options_with_certificate)
     print("all checks passed")
 
 
 def check_connection_pool(client):
     """Increments one counter from several threads, each of which takes its own connection from the pool."""
 
-    def count():
+    def increment_repeatedly():
         for _ in range(200):
             client.incr("count")
 
-    threads = [threading.Thread(target=count) for _ in range(8)]
+    threads = [threading.Thread(target=increment_repeatedly) for _ in range(8)]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -47,9 +47,9 @@ def check_connection_pool(client):
     assert int(client.get("count")) == 1_600
 
 
-def check_pubsub(client, other):
+def check_pubsub(client, other_client):
     """Checks that a message published on one node reaches a subscriber on another node."""
-    subscriber = other.pubsub(ignore_subscribe_messages=True)
+    subscriber = other_client.pubsub(ignore_subscribe_messages=True)
     subscriber.subscribe("channel")
     while subscriber.get_message(timeout=1.0):
         pass
@@ -58,9 +58,9 @@ def check_pubsub(client, other):
     assert message and message["data"] == b"message", message
 
 
-def check_cluster_client(port, tls):
+def check_cluster_client(port, tls_options):
     """Checks that the cluster client discovers the TLS ports, and reaches every node through them."""
-    cluster = RedisCluster(port=port, **tls)
+    cluster = RedisCluster(port=port, **tls_options)
     ports = sorted(node.port for node in cluster.get_nodes())
     assert ports == [port, port + 1, port + 2], ports
     for number in range(300):

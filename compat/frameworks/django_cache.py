@@ -13,7 +13,7 @@ settings.configure(CACHES={name: {"BACKEND": BACKEND, "LOCATION": url} for name,
 
 from django.core.cache import caches  # noqa: E402
 
-cache, other = caches["default"], caches["other"]
+cache, other_node_cache = caches["default"], caches["other"]
 
 
 def main():
@@ -22,7 +22,7 @@ def main():
     """
     for name in ("hits", "locked_count"):
         job.with_retries(lambda n=name: cache.add(n, 0, timeout=None))
-    for number in job.assigned_numbers():
+    for number in job.assigned_job_numbers():
         job.with_retries(check_replication, number)
         job.record(f"incr {job.with_retries(cache.incr, 'hits')}")
         job.with_retries(increment_under_lock)
@@ -31,11 +31,11 @@ def main():
 def check_replication(number):
     """Writes through one node, and reads through another."""
     cache.set_many({f"job:{number}": {"number": number}, f"more:{number}": b"\xff"}, timeout=60)
-    found = other.get_many([f"job:{number}", f"more:{number}", "none"])
-    assert found == {f"job:{number}": {"number": number}, f"more:{number}": b"\xff"}, found
-    assert 0 < other.ttl(f"job:{number}") <= 60
+    values = other_node_cache.get_many([f"job:{number}", f"more:{number}", "none"])
+    assert values == {f"job:{number}": {"number": number}, f"more:{number}": b"\xff"}, values
+    assert 0 < other_node_cache.ttl(f"job:{number}") <= 60
     cache.delete(f"job:{number}")
-    assert other.get(f"job:{number}") is None
+    assert other_node_cache.get(f"job:{number}") is None
 
 
 def increment_under_lock():

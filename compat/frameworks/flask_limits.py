@@ -18,7 +18,7 @@ def make_client(strategy):
     processes send in total.
     """
     app = Flask(strategy)
-    limits = [f"{job.COUNT // 2} per year"]
+    limits = [f"{job.TOTAL_JOBS // 2} per year"]
     Limiter(get_remote_address, app=app, storage_uri=job.URL, strategy=strategy, key_prefix=strategy, default_limits=limits)
     app.add_url_rule("/", view_func=lambda: "done", endpoint="index")
     return app.test_client()
@@ -27,10 +27,11 @@ def make_client(strategy):
 def main():
     """Sends this process's share of the requests to each application, and records the outcomes."""
     clients = {strategy: make_client(strategy) for strategy in STRATEGIES}
-    for _ in job.assigned_numbers():
+    for _ in job.assigned_job_numbers():
         for strategy, client in clients.items():
             status = client.get("/").status_code
-            if status in OUTCOMES or not job.KILLS_SERVERS:
+            # While a server is down, a request may fail with another status. Such a request is not recorded.
+            if status in OUTCOMES or not job.TEST_KILLS_SERVERS:
                 job.record(f"{strategy} {OUTCOMES[status]}")
 
 

@@ -1,4 +1,4 @@
-"""Tests Huey with plain and delayed tasks."""
+"""Tests the task queue Huey with plain and delayed tasks."""
 
 import job
 from huey import RedisHuey
@@ -15,13 +15,13 @@ def run_job(number):
 
 def main():
     """Sends the jobs. Unless the test kills servers, also checks the result of the last one."""
-    for number in job.assigned_numbers():
+    for number in job.assigned_job_numbers():
         if job.is_delayed(number):
-            last = job.with_retries(lambda n=number: run_job.schedule((n,), delay=job.DELAY_S))
+            last_result = job.with_retries(lambda n=number: run_job.schedule((n,), delay=job.DELAY_S))
         else:
-            last = job.with_retries(run_job, number)
-    if not job.KILLS_SERVERS:
-        assert last.get(blocking=True, timeout=job.RESULT_SECONDS) == number
+            last_result = job.with_retries(run_job, number)
+    if not job.TEST_KILLS_SERVERS:
+        assert last_result.get(blocking=True, timeout=job.RESULT_TIMEOUT_S) == number
 
 
 if __name__ == "__main__":

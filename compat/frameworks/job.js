@@ -10,16 +10,17 @@ const fs = require('fs');
 const env = process.env;
 const [host, port] = env.JOBS_SERVER.split(':');
 /** The index of this process among the senders, or among the workers. */
-const processNumber = Number(env.JOBS_NUMBER);
+const processIndex = Number(env.JOBS_NUMBER);
 /** The number of senders. If the framework has workers, there are as many workers as senders. */
-const processes = Number(env.JOBS_PROCESSES);
+const senderCount = Number(env.JOBS_PROCESSES);
 /** The total number of jobs that all senders together submit. */
-const count = Number(env.JOBS_COUNT);
+const totalJobs = Number(env.JOBS_COUNT);
 /** How long a sender pauses after each job. The pause is 0 unless the test kills servers. */
 const pauseMs = Number(env.JOBS_PAUSE_S) * 1000;
-const killsServers = pauseMs > 0;
+/** Whether compat/jobs.py kills and restarts servers during this test (`--kill`). */
+const testKillsServers = pauseMs > 0;
 /** How long `withRetries` keeps retrying. */
-const RETRY_MS = 60_000;
+const RETRY_TIMEOUT_MS = 60_000;
 
 const server = { host, port: Number(port) };
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
@@ -36,21 +37,21 @@ function record(event) {
  * Yields the job numbers that are assigned to this sender. Pauses after each number if the test kills
  * servers.
  */
-async function* assignedNumbers() {
-  for (let jobNumber = processNumber; jobNumber < count; jobNumber += processes) {
+async function* assignedJobNumbers() {
+  for (let jobNumber = processIndex; jobNumber < totalJobs; jobNumber += senderCount) {
     yield jobNumber;
-    if (killsServers) await sleep(pauseMs);
+    if (testKillsServers) await sleep(pauseMs);
   }
 }
 
 /** Returns the result of `work`. If the test kills servers, retries after errors, as an application would. */
 async function withRetries(work) {
-  const deadline = Date.now() + RETRY_MS;
+  const deadline = Date.now() + RETRY_TIMEOUT_MS;
   for (;;) {
     try {
       return await work();
     } catch (error) {
-      if (!killsServers || Date.now() > deadline) throw error;
+      if (!testKillsServers || Date.now() > deadline) throw error;
       console.log(`retrying after ${error}`);
       await sleep(100);
     }
@@ -59,7 +60,7 @@ async function withRetries(work) {
 
 /**
  * Runs `work` and checks mutual exclusion: records a violation if another process is inside this function at
- * the same time.
+ * the same time. The check uses a file that exists only while some process is inside the function.
  */
 async function checkExclusive(work) {
   const path = `${env.JOBS_MARKS}.held`;
@@ -81,6 +82,6 @@ function run(work) {
 }
 
 module.exports = {
-  server, processNumber, processes, count, killsServers,
-  sleep, record, assignedNumbers, withRetries, checkExclusive, run,
+  server, processIndex, senderCount, totalJobs, testKillsServers,
+  sleep, record, assignedJobNumbers, withRetries, checkExclusive, run,
 };

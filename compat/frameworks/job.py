@@ -14,19 +14,22 @@ HOST, PORT = SERVER.rsplit(":", 1)
 URL = f"redis://{SERVER}/0"
 OTHER_SERVER = os.environ["JOBS_OTHER"]
 """The address of a node other than `SERVER`. If there is only one server, the two addresses are the same."""
-PROCESS_NUMBER = int(os.environ["JOBS_NUMBER"])
+PROCESS_INDEX = int(os.environ["JOBS_NUMBER"])
 """The index of this process among the senders, or among the workers."""
-PROCESSES = int(os.environ["JOBS_PROCESSES"])
+SENDER_COUNT = int(os.environ["JOBS_PROCESSES"])
 """The number of senders. If the framework has workers, there are as many workers as senders."""
-COUNT = int(os.environ["JOBS_COUNT"])
+TOTAL_JOBS = int(os.environ["JOBS_COUNT"])
 """The total number of jobs that all senders together submit."""
 PAUSE_S = float(os.environ["JOBS_PAUSE_S"])
 """How long a sender pauses after each job, in seconds. The pause is 0 unless the test kills servers."""
-KILLS_SERVERS = PAUSE_S > 0
-RETRY_SECONDS = 60
+TEST_KILLS_SERVERS = PAUSE_S > 0
+"""Whether compat/jobs.py kills and restarts servers during this test (`--kill`)."""
+RETRY_TIMEOUT_S = 60
 """How long `with_retries` keeps retrying."""
-RESULT_SECONDS = 60 + COUNT / 10
-"""The timeout for the result of the last job, which is queued behind all other jobs."""
+RESULT_TIMEOUT_S = 60 + TOTAL_JOBS / 10
+"""How long a sender waits for the result of its last job. The timeout grows with the number of jobs, because
+that job is queued behind all the others.
+"""
 DELAY_S = 0.2
 """Every tenth job is delayed by this many seconds, if the framework supports delayed jobs."""
 
@@ -45,9 +48,9 @@ def is_delayed(number):
     return number % 10 == 9
 
 
-def assigned_numbers():
+def assigned_job_numbers():
     """Yields the job numbers that are assigned to this sender, and pauses for `PAUSE_S` after each number."""
-    for number in range(PROCESS_NUMBER, COUNT, PROCESSES):
+    for number in range(PROCESS_INDEX, TOTAL_JOBS, SENDER_COUNT):
         yield number
         time.sleep(PAUSE_S)
 
@@ -55,12 +58,12 @@ def assigned_numbers():
 def with_retries(action, *arguments):
     """Returns `action(*arguments)`. If the test kills servers, retries after errors, as an application would.
     """
-    deadline = time.monotonic() + RETRY_SECONDS
+    deadline = time.monotonic() + RETRY_TIMEOUT_S
     while True:
         try:
             return action(*arguments)
         except Exception as error:
-            if not KILLS_SERVERS or time.monotonic() > deadline:
+            if not TEST_KILLS_SERVERS or time.monotonic() > deadline:
                 raise
             print(f"retrying after {type(error).__name__}: {error}", flush=True)
             time.sleep(0.1)
@@ -69,6 +72,7 @@ def with_retries(action, *arguments):
 @contextlib.contextmanager
 def check_exclusive():
     """Checks mutual exclusion: records a violation if another process is inside this block at the same time.
+    The check uses a file that exists only while some process is inside the block.
     """
     path = os.environ["JOBS_MARKS"] + ".held"
     try:

@@ -9,7 +9,7 @@ from redis import Redis
 client = Redis.from_url(job.URL)
 
 
-def work(number):
+def run_job(number):
     """Runs one job while holding the lock."""
     with client.lock("mutex", timeout=10, sleep=0.002) as lock, job.check_exclusive():
         if number % 10 == 9:
@@ -19,5 +19,5 @@ def work(number):
         job.record(number)
 
 
-for job_number in job.assigned_numbers():
-    job.with_retries(work, job_number)
+for job_number in job.assigned_job_numbers():
+    job.with_retries(run_job, job_number)

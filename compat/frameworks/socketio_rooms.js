@@ -2,9 +2,9 @@
 // Tests Socket.IO's Redis adapters: a broadcast from one Socket.IO server must reach the clients of all
 // Socket.IO servers, and a message to a room must reach that room's members.
 //
-// With the argument `listen`, this script runs a server with one client, which records the messages that it
-// receives. Without that argument, the script sends messages. With the argument `streams`, it uses the
-// streams adapter instead of the pub/sub adapter.
+// With the argument `listen`, this script is a listener: it runs a Socket.IO server and one client, and
+// records the messages that the client receives. Without that argument, the script sends messages. With the
+// argument `streams`, it uses the streams adapter instead of the pub/sub adapter.
 
 const { createServer } = require('http');
 const { Redis } = require('ioredis');
@@ -20,42 +20,43 @@ const isStreams = process.argv.includes('streams');
  * Creates a Socket.IO server that communicates with the other Socket.IO servers through Gyre or Redis. `http`
  * is the HTTP server to attach to. A process that only sends messages omits it.
  */
-async function open(http) {
+async function createSocketIoServer(http) {
   const client = new Redis(job.server);
   client.on('error', (error) => console.log(`client: ${error}`));
   if (isStreams) return new Server(http, { adapter: createStreamsAdapter(client) });
-  const listener = client.duplicate();
-  listener.on('error', (error) => console.log(`listener: ${error}`));
-  const io = new Server(http, { adapter: createAdapter(client, listener) });
+  const subscriber = client.duplicate();
+  subscriber.on('error', (error) => console.log(`subscriber: ${error}`));
+  const io = new Server(http, { adapter: createAdapter(client, subscriber) });
   // Replies arrive in order, so once this subscription is confirmed, the adapter's earlier subscriptions are
   // active too.
-  await listener.subscribe('barrier');
+  await subscriber.subscribe('barrier');
   return io;
 }
 
 async function listen() {
   const http = createServer();
-  const io = await open(http);
+  const io = await createSocketIoServer(http);
   io.on('connection', (socket) => {
-    socket.join(`room ${job.processNumber}`);
+    socket.join(`room ${job.processIndex}`);
     socket.emit('joined');
   });
   await new Promise((done) => http.listen(0, '127.0.0.1', done));
   const client = connect(`http://127.0.0.1:${http.address().port}`);
   client.on('joined', () => job.record('ready'));
-  client.on('all', (number) => job.record(`all ${job.processNumber}: ${number}`));
+  client.on('all', (number) => job.record(`all ${job.processIndex}: ${number}`));
   client.on('room', (number) => job.record(`room: ${number}`));
 }
 
 async function send() {
-  const io = await open();
+  const io = await createSocketIoServer();
   if (!isStreams) {
     // Wait until the adapter counts all Socket.IO servers: one for each listener, and this sender's own.
-    while ((await io.of('/').adapter.serverCount()) < job.processes + 1) await job.sleep(50);
+    // There are as many listeners as senders.
+    while ((await io.of('/').adapter.serverCount()) < job.senderCount + 1) await job.sleep(50);
   }
-  for await (const number of job.assignedNumbers()) {
+  for await (const number of job.assignedJobNumbers()) {
     io.emit('all', number);
-    io.to(`room ${number % job.processes}`).emit('room', number);
+    io.to(`room ${number % job.senderCount}`).emit('room', number);
     await job.sleep(1);
   }
   // Socket.IO does not report when a message has been sent, so allow time for the last one before exiting.

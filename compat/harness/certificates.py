@@ -1,4 +1,4 @@
-"""Creates test CAs and certificates with openssl."""
+"""Creates certificate authorities and certificates for tests, with the `openssl` command."""
 
 import os
 import ssl
@@ -33,8 +33,8 @@ class CertificateAuthority:
 
 
 def _issue(name, cert, key, *options):
-    """Writes a new private key to `key` and a certificate for `name` to `cert`. The certificate is
-    self-signed unless `options` name a CA.
+    """Writes a new private key to `key` and a certificate for `name` to `cert`. Both `key` and `cert` are
+    paths. The certificate is self-signed unless the openssl `options` specify a CA.
     """
     command = ["openssl", "req", "-x509", "-nodes", "-newkey", "ed25519", "-subj", f"/CN={name}"]
     subprocess.run([*command, "-out", cert, "-keyout", key, *options], check=True, capture_output=True)

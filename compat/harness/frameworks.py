@@ -11,50 +11,50 @@ from dataclasses import dataclass
 
 from harness import packages
 
-FOLDER = "frameworks"
+FRAMEWORKS_DIR = "frameworks"
 PROCESSES = 3
-"""Each framework is tested with this many senders and this many workers: one of each per node."""
+"""Each framework is tested with this many senders and this many workers. Each node has one of each."""
 
-# The guarantees that a framework can give when a server is killed. Each framework gives the same guarantee
-# with real Redis as with Gyre.
+# The guarantees that a framework can give when a server is killed. Each value describes the failure that the
+# guarantee permits. A framework gives the same guarantee with real Redis as with Gyre.
 AT_LEAST_ONCE = "a job may run more than once"
 AT_MOST_ONCE = "a request may have no effect"
 BEST_EFFORT = "a message may be lost or duplicated"
 
 
-def each_job_once(jobs):
-    """Returns the expected marks of a job queue: one for each job. `jobs` is the number of jobs."""
-    return Counter(str(number) for number in range(jobs))
+def job_queue_marks(job_count):
+    """Returns the expected marks of a job queue: one for each job."""
+    return Counter(str(number) for number in range(job_count))
 
 
-def each_count_once(jobs):
+def counter_marks(job_count):
     """Returns the expected marks of django_cache.py. The senders increment two shared counters, and must
     record each value of each counter exactly once.
     """
-    return Counter(f"{name} {value}" for name in ("incr", "lock") for value in range(1, jobs + 1))
+    return Counter(f"{name} {value}" for name in ("incr", "lock") for value in range(1, job_count + 1))
 
 
-def half_allowed(jobs):
+def rate_limit_marks(job_count):
     """Returns the expected marks of flask_limits.py: each rate-limiting strategy allows half of the requests,
     and refuses the rest.
     """
     strategies = ("fixed-window", "moving-window", "sliding-window-counter")
-    allowed = {f"{name} allowed": jobs // 2 for name in strategies}
-    return Counter(allowed | {f"{name} refused": jobs - jobs // 2 for name in strategies})
+    allowed = {f"{name} allowed": job_count // 2 for name in strategies}
+    return Counter(allowed | {f"{name} refused": job_count - job_count // 2 for name in strategies})
 
 
-def delivery_marks(to_all, to_one=None):
+def delivery_marks(broadcast_label, direct_label=None):
     """Returns a function that computes the expected marks of a messaging framework, whose workers are
     listeners.
 
-    `to_all` and `to_one` are the labels with which the marks begin. Each job broadcasts a message, which
-    every listener must record with the label `to_all`. If `to_one` is given, each job also sends a message to
-    a single listener, which must record it with the label `to_one`.
+    Each job broadcasts a message, which every listener must record in a mark that begins with
+    `broadcast_label`. If `direct_label` is given, each job also sends a message to a single listener, which
+    must record it in a mark that begins with `direct_label`.
     """
 
-    def marks(jobs):
-        expected = Counter(f"{to_all} {listener}: {number}" for listener in range(PROCESSES) for number in range(jobs))
-        return expected + Counter(f"{to_one}: {number}" for number in range(jobs) if to_one)
+    def marks(job_count):
+        expected = Counter(f"{broadcast_label} {listener}: {number}" for listener in range(PROCESSES) for number in range(job_count))
+        return expected + Counter(f"{direct_label}: {number}" for number in range(job_count) if direct_label)
 
     return marks
 
@@ -68,7 +68,7 @@ class Framework:
     name: str
     sender: str
     worker: str = ""
-    expected: Callable = each_job_once
+    expected: Callable = job_queue_marks
     """A function that takes the number of jobs, and returns the marks that the processes must write."""
     is_listener: bool = False
     """Whether the workers are listeners, which receive only the messages that are sent while they are
@@ -81,8 +81,8 @@ class Framework:
     enough for the framework to reassign the jobs of a dead worker.
     """
     losses_per_kill: int = 0
-    """How many jobs may be lost each time a server is killed. A job that a worker pops with BRPOP or BZPOPMIN
-    is lost if the connection breaks before the reply arrives.
+    """How many jobs may be lost each time a server is killed, as an exception to `AT_LEAST_ONCE`. A job that
+    a worker pops with BRPOP or BZPOPMIN is lost if the connection breaks before the reply arrives.
     """
 
     @property
@@ -95,11 +95,11 @@ class Framework:
         packages if necessary.
         """
         if self.uses_nodejs:
-            return {"NODE_PATH": packages.node_path(FOLDER)}
-        bin_dir = os.path.dirname(packages.python(FOLDER))
-        quiet = {"PYTHONDONTWRITEBYTECODE": "1", "PYTHONWARNINGS": "ignore"}
-        path = os.path.join(packages.COMPAT_DIR, FOLDER)
-        return {"PATH": f"{bin_dir}:{os.environ['PATH']}", "PYTHONPATH": path, **quiet}
+            return {"NODE_PATH": packages.node_path(FRAMEWORKS_DIR)}
+        bin_dir = os.path.dirname(packages.python(FRAMEWORKS_DIR))
+        python_options = {"PYTHONDONTWRITEBYTECODE": "1", "PYTHONWARNINGS": "ignore"}
+        path = os.path.join(packages.COMPAT_DIR, FRAMEWORKS_DIR)
+        return {"PATH": f"{bin_dir}:{os.environ['PATH']}", "PYTHONPATH": path, **python_options}
 
     def command(self, is_worker, number, server):
         """Returns the command line of the worker or sender that has the index `number` and connects to the
@@ -107,45 +107,46 @@ class Framework:
         """
         line = self.worker if is_worker else f"{'node' if self.uses_nodejs else 'python'} {self.sender}"
         args = line.format(number=number, server=server).split()
-        return [os.path.join(packages.COMPAT_DIR, FOLDER, arg) if arg.endswith((".py", ".js")) else arg for arg in args]
+        return [os.path.join(packages.COMPAT_DIR, FRAMEWORKS_DIR, arg) if arg.endswith((".py", ".js")) else arg for arg in args]
 
 
-CELERY = "celery -A celery_jobs worker --concurrency 2 --loglevel warning --hostname worker{number}@%h"
+CELERY_WORKER = "celery -A celery_jobs worker --concurrency 2 --loglevel warning --hostname worker{number}@%h"
 # RQ's scheduler exits when the server is killed. The worker's maintenance task restarts the scheduler, but by
 # default that task runs only every ten minutes.
-RQ = "rq worker --with-scheduler --worker-ttl 20 --maintenance-interval 5 --quiet --url redis://{server}/0"
-HUEY = "huey_consumer huey_jobs.huey --workers 2 --quiet"
-DRAMATIQ = "dramatiq dramatiq_jobs --processes 1 --threads 4"
-CHANNELS = "python channels_groups.py"
-SOCKET_IO = "node socketio_rooms.js"
+RQ_WORKER = "rq worker --with-scheduler --worker-ttl 20 --maintenance-interval 5 --quiet --url redis://{server}/0"
+HUEY_WORKER = "huey_consumer huey_jobs.huey --workers 2 --quiet"
+DRAMATIQ_WORKER = "dramatiq dramatiq_jobs --processes 1 --threads 4"
+CHANNELS_SCRIPT = "python channels_groups.py"
+SOCKET_IO_SCRIPT = "node socketio_rooms.js"
 
 # Pub/sub frameworks: a message reaches only the listeners that are connected when it is sent.
-PUBSUB = {"is_listener": True, "guarantee": BEST_EFFORT}
+PUBSUB_OPTIONS = {"is_listener": True, "guarantee": BEST_EFFORT}
 
 ALL = [
-    Framework("celery", "celery_jobs.py", CELERY, idle_timeout_s=60.0, losses_per_kill=2),
-    Framework("rq", "rq_jobs.py", RQ, idle_timeout_s=150.0),
-    Framework("huey", "huey_jobs.py", HUEY, losses_per_kill=6),
-    Framework("dramatiq", "dramatiq_jobs.py", DRAMATIQ, idle_timeout_s=60.0),
+    Framework("celery", "celery_jobs.py", CELERY_WORKER, idle_timeout_s=60.0, losses_per_kill=2),
+    Framework("rq", "rq_jobs.py", RQ_WORKER, idle_timeout_s=150.0),
+    Framework("huey", "huey_jobs.py", HUEY_WORKER, losses_per_kill=6),
+    Framework("dramatiq", "dramatiq_jobs.py", DRAMATIQ_WORKER, idle_timeout_s=60.0),
     Framework("bullmq", "bullmq_jobs.js", "node bullmq_jobs.js work", idle_timeout_s=60.0),
     Framework("bull", "bull_jobs.js", "node bull_jobs.js work", idle_timeout_s=60.0),
     Framework(
-        "channels", "channels_groups.py", f"{CHANNELS} listen", delivery_marks("group", "channel"),
+        "channels", "channels_groups.py", f"{CHANNELS_SCRIPT} listen", delivery_marks("group", "channel"),
         is_listener=True, losses_per_kill=6,
     ),
     Framework(
-        "channels-pubsub", "channels_groups.py pubsub", f"{CHANNELS} listen pubsub",
-        delivery_marks("group"), **PUBSUB,
+        "channels-pubsub", "channels_groups.py pubsub", f"{CHANNELS_SCRIPT} listen pubsub",
+        delivery_marks("group"), **PUBSUB_OPTIONS,
     ),
-    Framework("django-redis", "django_cache.py", expected=each_count_once, guarantee=AT_MOST_ONCE),
+    Framework("django-redis", "django_cache.py", expected=counter_marks, guarantee=AT_MOST_ONCE),
     Framework("redis-py-lock", "redis_locks.py"),
     Framework("redlock", "node_redlock.js"),
-    Framework("flask-limiter", "flask_limits.py", expected=half_allowed, guarantee=AT_MOST_ONCE),
+    Framework("flask-limiter", "flask_limits.py", expected=rate_limit_marks, guarantee=AT_MOST_ONCE),
     Framework(
-        "socket.io", "socketio_rooms.js", f"{SOCKET_IO} listen", delivery_marks("all", "room"), **PUBSUB
+        "socket.io", "socketio_rooms.js", f"{SOCKET_IO_SCRIPT} listen",
+        delivery_marks("all", "room"), **PUBSUB_OPTIONS,
     ),
     Framework(
-        "socket.io-streams", "socketio_rooms.js streams", f"{SOCKET_IO} listen streams",
-        delivery_marks("all", "room"), **PUBSUB,
+        "socket.io-streams", "socketio_rooms.js streams", f"{SOCKET_IO_SCRIPT} listen streams",
+        delivery_marks("all", "room"), **PUBSUB_OPTIONS,
     ),
 ]

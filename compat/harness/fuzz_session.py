@@ -15,13 +15,13 @@ UNBLOCK_SECONDS = 0.03
 with `CLIENT UNBLOCK`.
 """
 RECEIVED_BYTES_MAX = 8 << 20
-"""A session disconnects once it has received more than this many bytes. Disconnecting early is a valid test
-too, because the server must cope with a client that disconnects at any time.
+"""A session disconnects once it has received more than this many bytes. Such an early disconnect also tests
+the server, which must handle a client that disconnects at any time.
 """
 
-IRREGULAR = {"subscribe", "psubscribe", "ssubscribe", "unsubscribe", "punsubscribe", "sunsubscribe", "monitor", "client|reply", "quit"}
+IRREGULAR_REPLY_COMMANDS = {"subscribe", "psubscribe", "ssubscribe", "unsubscribe", "punsubscribe", "sunsubscribe", "monitor", "client|reply", "quit"}
 """After one of these commands, the server no longer sends exactly one reply for each request."""
-UNINTERRUPTIBLE = {"wait", "waitaof"}
+UNINTERRUPTIBLE_COMMANDS = {"wait", "waitaof"}
 """These commands may block for several seconds, and `CLIENT UNBLOCK` does not end them."""
 
 
@@ -39,7 +39,7 @@ class _Receiver(io.RawIOBase):
     """Reads from a socket, and calls `on_idle` periodically while no data arrives."""
 
     def __init__(self, socket, on_idle):
-        self.socket, self.on_idle, self.received = socket, on_idle, 0
+        self.socket, self.on_idle, self.received_bytes = socket, on_idle, 0
 
     def readable(self):
         return True
@@ -50,11 +50,11 @@ class _Receiver(io.RawIOBase):
             if time.monotonic() > deadline:
                 raise TimeoutError
             self.on_idle()
-        count = self.socket.recv_into(buffer)
-        self.received += count
-        if self.received > RECEIVED_BYTES_MAX:
+        byte_count = self.socket.recv_into(buffer)
+        self.received_bytes += byte_count
+        if self.received_bytes > RECEIVED_BYTES_MAX:
             raise _EndSession
-        return count
+        return byte_count
 
 
 class Session(threading.Thread):
@@ -62,18 +62,18 @@ class Session(threading.Thread):
     list of arguments to send.
 
     `style` is `plain` (one request at a time), `pipelined`, or `disconnect-without-reading` (the client sends
-    all requests and reads no replies). If `may_close` is true, the server is allowed to close the connection
-    early. When the thread has ended, `finding` describes the failure, if any, and `succeeded` holds the names
-    of the commands that got a reply other than an error.
+    all requests and reads no replies). If `server_may_close` is true, it is not a failure if the server
+    closes the connection early. When the thread has ended, `finding` describes the failure, if any, and
+    `succeeded_commands` holds the names of the commands that got a reply other than an error.
     """
 
-    def __init__(self, address, requests, style, may_close):
+    def __init__(self, address, requests, style, server_may_close):
         super().__init__(daemon=True)
-        self.address, self.requests, self.style, self.may_close = address, requests, style, may_close
-        self.finding, self.succeeded, self.reply_count, self.client_id = None, set(), 0, None
-        self.released = threading.Event()
+        self.address, self.requests, self.style, self.server_may_close = address, requests, style, server_may_close
+        self.finding, self.succeeded_commands, self.reply_count, self.client_id = None, set(), 0, None
+        self.ended_or_blocked = threading.Event()
         """Set when the fuzzer need not wait for this session any longer: the session has ended, or it is
-        blocked and has an `UNINTERRUPTIBLE` command among its unanswered requests.
+        blocked and its unanswered requests include one of the `UNINTERRUPTIBLE_COMMANDS`.
         """
 
     def run(self):
@@ -89,49 +89,51 @@ class Session(threading.Thread):
             pass
         except OSError as error:
             failure = f"{self.address} failed after {self.reply_count} replies: {error}"
-            self.finding = None if self.may_close else failure
+            self.finding = None if self.server_may_close else failure
         except (Finding, ValueError) as error:
             self.finding = f"{self.address} failed after {self.reply_count} replies: {error}"
         finally:
-            self.released.set()
+            self.ended_or_blocked.set()
 
     def _send_and_receive(self, connection):
         self.client_id = connection.pipeline([["CLIENT", "ID"]])[0][1:-2]
-        # End the session with QUIT. It is allowed in every connection state, and the server closes the
-        # connection only after it has run all earlier requests.
+        # End the session with QUIT, because QUIT is allowed in every connection state, and the server closes
+        # the connection only after it has run all earlier requests.
         requests = [*self.requests, ("quit", ["QUIT"])]
-        unsent = [encode(args) for _, args in requests]
+        unsent_requests = [encode(args) for _, args in requests]
         if self.style == "disconnect-without-reading":
-            connection.socket.sendall(b"".join(unsent[:-1]))
+            connection.socket.sendall(b"".join(unsent_requests[:-1]))
             return
         for name, _ in requests:
-            count = 1 if self.style == "plain" and name not in IRREGULAR else len(unsent)
-            if name not in IRREGULAR:
+            batch_size = 1 if self.style == "plain" and name not in IRREGULAR_REPLY_COMMANDS else len(unsent_requests)
+            if name not in IRREGULAR_REPLY_COMMANDS:
                 # The fuzzed requests may include a QUIT of their own. If the server closes the connection
                 # while later requests are unread, TCP resets the connection and discards the replies in
                 # transit. So send such a QUIT only after the replies to all earlier requests have been read.
-                names = [later for later, _ in requests[len(requests) - len(unsent) : -1]]
-                count = min(count, names.index("quit")) if "quit" in names else count
-            if unsent:
+                unsent_names = [unsent_name for unsent_name, _ in requests[len(requests) - len(unsent_requests) : -1]]
+                batch_size = min(batch_size, unsent_names.index("quit")) if "quit" in unsent_names else batch_size
+            if unsent_requests:
                 try:
-                    connection.socket.sendall(b"".join(unsent[:count]))
+                    connection.socket.sendall(b"".join(unsent_requests[:batch_size]))
                 except (BrokenPipeError, ConnectionResetError):
                     # This error is expected if the batch includes a fuzzed QUIT: the server closes the
                     # connection while the later requests are still being sent.
-                    if not any(name == "quit" for name, _ in requests[-len(unsent) :][: count - 1]):
+                    if not any(name == "quit" for name, _ in requests[-len(unsent_requests) :][: batch_size - 1]):
                         raise
                     return
-                del unsent[:count]
-            if name in IRREGULAR:
-                self._drain(connection, name)
+                del unsent_requests[:batch_size]
+            if name in IRREGULAR_REPLY_COMMANDS:
+                self._read_until_closed(connection, name)
                 return
             self._record_reply(name, self._next_reply(connection))
 
-    def _drain(self, connection, name):
-        """Reads until the server closes the connection. `name` is the session's first `IRREGULAR` command.
+    def _read_until_closed(self, connection, name):
+        """Reads until the server closes the connection. `name` is the session's first command that is one of
+        the `IRREGULAR_REPLY_COMMANDS`. That may be the QUIT that ends every session.
         """
+        # If all fuzzed requests have been answered, the next reply must be the one to the final QUIT.
         if self.reply_count == len(self.requests):
-            if (reply := self._next_reply(connection)) != b"+OK\r\n" and not self.may_close:
+            if (reply := self._next_reply(connection)) != b"+OK\r\n" and not self.server_may_close:
                 raise Finding(f"an extra or malformed reply: {reply[:200]!r}")
         # If a fuzzed QUIT makes the server close the connection before it has read the later requests, TCP
         # resets the connection.
@@ -148,19 +150,20 @@ class Session(threading.Thread):
     def _record_reply(self, name, reply):
         self.reply_count += 1
         if reply and not reply.startswith((b"-", b"+QUEUED")):
-            self.succeeded.add(name)
+            self.succeeded_commands.add(name)
 
     def _unblock(self):
         """Sends `CLIENT UNBLOCK` for this session's client, on a second connection."""
-        if any(name in UNINTERRUPTIBLE for name, _ in self.requests[self.reply_count :]):
-            self.released.set()
+        if any(name in UNINTERRUPTIBLE_COMMANDS for name, _ in self.requests[self.reply_count :]):
+            self.ended_or_blocked.set()
         try:
             with Resp(self.address) as node:
                 node.call("CLIENT", "UNBLOCK", self.client_id or 0)
         except (OSError, RespError):
             # After a fuzzed command has set a password or lowered the client limit, the second connection may
-            # be rejected. The session then cannot tell a blocked command from a hang, so it gives up.
-            if self.may_close:
+            # be rejected. The session then cannot tell a blocked command from a hang, so it ends without a
+            # `Finding`.
+            if self.server_may_close:
                 raise _EndSession from None
 
     def transcript(self):

@@ -1,7 +1,8 @@
 """Installs pinned versions of the client packages outside the checkout.
 
-The cache directory is `$GYRE_CACHE`, by default `~/.cache/gyre/compat`. The directory of each installation
-is named after a hash of the file that lists its packages, so it is reused until that file changes.
+The cache directory is `$GYRE_CACHE`, by default `~/.cache/gyre/compat`. Each installation has its own
+subdirectory, whose name includes a hash of the file that lists the packages. An installation is therefore
+reused until that file changes.
 """
 
 import fcntl
@@ -12,7 +13,7 @@ import subprocess
 import sys
 
 COMPAT_DIR = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
-INSTALL_SECONDS = 900
+INSTALL_TIMEOUT_SECONDS = 900
 
 
 def cache_dir():
@@ -55,19 +56,20 @@ def node_path(folder="node"):
 
 def rust_runner():
     """Returns the path of the program that tests the Rust clients (compat/rust). Builds it if necessary."""
-    target = os.path.join(cache_dir(), "target")
+    target_dir = os.path.join(cache_dir(), "target")
     manifest = os.path.join(COMPAT_DIR, "rust", "Cargo.toml")
-    environment = {**os.environ, "CARGO_TARGET_DIR": target}
+    environment = {**os.environ, "CARGO_TARGET_DIR": target_dir}
     command = ["nice", "-n", "10", "cargo", "build", "-q", "--locked", "--manifest-path", manifest]
     run(command, env=environment, cwd=os.path.join(COMPAT_DIR, "rust"))
-    return os.path.join(target, "debug", "gyre-compat")
+    return os.path.join(target_dir, "debug", "gyre-compat")
 
 
-def install_dir(kind, requirements, salt=""):
+def install_dir(kind, package_list_path, salt=""):
     """Returns the directory for an installation. Its name consists of `kind`, such as `python`, and a hash of
-    `salt` and of the contents of the file `requirements`.
+    the contents of the file at `package_list_path`. `salt` is added to the hash, to separate installations
+    that have the same packages but differ otherwise, for example in their Python version.
     """
-    with open(requirements, "rb") as file:
+    with open(package_list_path, "rb") as file:
         digest = hashlib.sha256(file.read() + salt.encode()).hexdigest()[:12]
     return os.path.join(cache_dir(), f"{kind}-{digest}")
 
@@ -76,24 +78,24 @@ def install_once(directory, install):
     """Runs `install` unless `directory` already holds a complete installation. An incomplete installation is
     deleted and redone.
     """
-    stamp = os.path.join(directory, ".complete")
+    completion_marker = os.path.join(directory, ".complete")
     os.makedirs(os.path.dirname(directory), exist_ok=True)
     # Without the lock, concurrent test runs would delete each other's incomplete installations.
     with open(f"{directory}.lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if os.path.exists(stamp):
+        if os.path.exists(completion_marker):
             return
         shutil.rmtree(directory, ignore_errors=True)
         install()
-        with open(stamp, "w") as file:
+        with open(completion_marker, "w") as file:
             file.write("")
 
 
 def run(command, **options):
     """Runs an installer command. If it fails, raises an error with the end of its output."""
     result = subprocess.run(
-        command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=INSTALL_SECONDS, **options
+        command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=INSTALL_TIMEOUT_SECONDS, **options
     )
     if result.returncode != 0:
-        tail = result.stdout.decode(errors="replace")[-2000:]
-        raise RuntimeError(f"{' '.join(command)} exited with status {result.returncode}:\n{tail}")
+        output_tail = result.stdout.decode(errors="replace")[-2000:]
+        raise RuntimeError(f"{' '.join(command)} exited with status {result.returncode}:\n{output_tail}")

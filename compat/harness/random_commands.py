@@ -16,27 +16,28 @@ OFFSETS = [b"0", b"1", b"2", b"5", b"7", b"8", b"9", b"31", b"44", b"100", b"100
 OFFSETS += [b"536870911", b"536870912", b"4294967296", b"9223372036854775807", b"-9223372036854775808", b"x", b"1.5"]
 # Expiry times. Each valid one makes the key expire either immediately or far in the future, so that no reply
 # depends on how fast the test runs.
-SECONDS = [b"200000", b"100000", b"-1", b"0", b"9223372036854775807", b"9223372036854775", b"-9223372036854775808", b"x"]
-MILLIS = [b"1000000", b"100000500", b"-1", b"0", b"9223372036854775807", b"-9223372036854775808", b"1.5", b""]
-AT_SECONDS = [b"99999999999", b"33177117420", b"1", b"0", b"-5", b"9223372036854775807", b"9223372036854776", b"soon"]
-AT_MILLIS = [b"33177117420000", b"33177117420499", b"33177117420500", b"1", b"0", b"-5", b"9223372036854775807", b"x"]
+TTL_SECONDS = [b"200000", b"100000", b"-1", b"0", b"9223372036854775807", b"9223372036854775", b"-9223372036854775808", b"x"]
+TTL_MILLIS = [b"1000000", b"100000500", b"-1", b"0", b"9223372036854775807", b"-9223372036854775808", b"1.5", b""]
+UNIX_SECONDS = [b"99999999999", b"33177117420", b"1", b"0", b"-5", b"9223372036854775807", b"9223372036854776", b"soon"]
+UNIX_MILLIS = [b"33177117420000", b"33177117420499", b"33177117420500", b"1", b"0", b"-5", b"9223372036854775807", b"x"]
 DATABASES = [b"0", b"1", b"2", b"-1", b"16", b"256", b"4294967296", b"x"]
 SCORES = [b"1", b"2", b"-1", b"1.5", b"0", b"-0", b"inf", b"-inf", b"+inf", b"3e0", b"0x1p2", b"nan", b"x", b""]
-BOUNDS = SCORES + [b"(" + score for score in SCORES] + [b"-inf", b"+inf", b"-inf", b"+inf"]
+SCORE_BOUNDS = SCORES + [b"(" + score for score in SCORES] + [b"-inf", b"+inf", b"-inf", b"+inf"]
 MEMBERS = [b"a", b"b", b"c", b"d", b"7", b"-10", b"", b"\xff\x00", b"m" * 70]
 INDEXES = [b"0", b"1", b"2", b"3", b"5", b"-1", b"-2", b"-3", b"100", b"-100", b"-9223372036854775807", b"x", b"1.5", b""]
 COUNTS = [b"0", b"1", b"2", b"3", b"9", b"-1", b"9223372036854775807", b"9223372036854775808", b"x"]
 LEX_BOUNDS = [b"-", b"+", b"-", b"+", b"[a", b"(a", b"[c", b"(c", b"[", b"(", b"[m", b"a", b""]
-GET_PATTERNS = [b"*", b"{t}*", b"*->a", b"#", b"a*", b"a"]
-DEGREES = [b"13.361389", b"38.115556", b"15.087269", b"37.502669", b"0", b"-122.4", b"86", b"181", b"x"]
+SORT_GET_PATTERNS = [b"*", b"{t}*", b"*->a", b"#", b"a*", b"a"]
+COORDINATES = [b"13.361389", b"38.115556", b"15.087269", b"37.502669", b"0", b"-122.4", b"86", b"181", b"x"]
 # Stream IDs. None is derived from the current time, because Redis and Gyre receive a command at slightly
 # different times.
-IDS = [b"1", b"1-1", b"2", b"3-1", b"5", b"5-2", b"7-0", b"12", b"0", b"0-0", b"x", b"1-", b"18446744073709551615-18446744073709551615"]
-NEW_IDS = [b"%d-%d" % (ms, number) for ms in range(1, 30) for number in (0, 1)] + [b"5-*", b"9-*", b"20-*", b"0-0", b"x"]
+STREAM_IDS = [b"1", b"1-1", b"2", b"3-1", b"5", b"5-2", b"7-0", b"12", b"0", b"0-0", b"x", b"1-", b"18446744073709551615-18446744073709551615"]
+XADD_IDS = [b"%d-%d" % (ms, number) for ms in range(1, 30) for number in (0, 1)] + [b"5-*", b"9-*", b"20-*", b"0-0", b"x"]
 PATTERNS = [b"*", b"a", b"?", b"{t}*", b"[ab]", b"[^a]", b"\\a", b"", b"*\xff*"]
-EXPIRY = ["EX seconds", "PX millis", "EXAT at_seconds", "PXAT at_millis"]
-CONDITIONS = ["NX", "XX", "GT", "LT"]
+EXPIRY_OPTIONS = ["EX seconds", "PX millis", "EXAT at_seconds", "PXAT at_millis"]
+EXPIRE_CONDITIONS = ["NX", "XX", "GT", "LT"]
 
+# For each placeholder in a command template, the values from which the argument is drawn.
 POOLS = {
     "key": KEYS,
     "value": TEXTS + INTEGERS + FLOATS,
@@ -44,35 +45,35 @@ POOLS = {
     "float": FLOATS + INTEGERS,
     "offset": OFFSETS,
     "bit": [b"0", b"1", b"0", b"1", b"2", b"-1", b"01", b"x"],
-    "seconds": SECONDS,
-    "millis": MILLIS,
-    "at_seconds": AT_SECONDS,
-    "at_millis": AT_MILLIS,
-    "width": [b"u1", b"u8", b"i5", b"i8", b"u16", b"i33", b"u63", b"i64", b"u64", b"i0", b"x"],
-    "bits": [b"0", b"1", b"7", b"16", b"100", b"#0", b"#1", b"#3", b"-1", b"#-1", b"4294967296", b"#", b"x"],
+    "seconds": TTL_SECONDS,
+    "millis": TTL_MILLIS,
+    "at_seconds": UNIX_SECONDS,
+    "at_millis": UNIX_MILLIS,
+    "encoding": [b"u1", b"u8", b"i5", b"i8", b"u16", b"i33", b"u63", b"i64", b"u64", b"i0", b"x"],
+    "bit_offset": [b"0", b"1", b"7", b"16", b"100", b"#0", b"#1", b"#3", b"-1", b"#-1", b"4294967296", b"#", b"x"],
     "overflow": [b"WRAP", b"sat", b"FAIL", b"SAT", b"fail", b"x"],
     "db": DATABASES,
     "pattern": PATTERNS,
     "member": MEMBERS,
     "score": SCORES,
-    "bound": BOUNDS,
+    "bound": SCORE_BOUNDS,
     "index": INDEXES,
     "count": COUNTS,
     "lex": LEX_BOUNDS,
-    "get": GET_PATTERNS,
-    "degree": DEGREES,
+    "sort_pattern": SORT_GET_PATTERNS,
+    "degree": COORDINATES,
     "distance": [b"100", b"200", b"5000", b"0", b"-1", b"x"],
-    "length": [b"m", b"km", b"ft", b"MI", b"x"],
+    "distance_unit": [b"m", b"km", b"ft", b"MI", b"x"],
     "side": [b"LEFT", b"right", b"LEFT", b"right", b"x"],
     "position": [b"BEFORE", b"after", b"x"],
-    "id": IDS,
-    "newid": NEW_IDS,
-    "from": [b"-", b"-", b"0", *IDS, *(b"(" + number for number in IDS)],
-    "to": [b"+", b"+", *IDS, *(b"(" + number for number in IDS)],
+    "id": STREAM_IDS,
+    "newid": XADD_IDS,
+    "from": [b"-", b"-", b"0", *STREAM_IDS, *(b"(" + number for number in STREAM_IDS)],
+    "to": [b"+", b"+", *STREAM_IDS, *(b"(" + number for number in STREAM_IDS)],
     "group": [b"g", b"h", b"g", b"h", b"none"],
     "consumer": [b"c", b"d", b"e"],
     "idle": [b"0", b"0", b"100000", b"x"],
-    "word": [b"x", b"", b"NX", b"GET", b"BIT", b"0"],
+    "arbitrary_word": [b"x", b"", b"NX", b"GET", b"BIT", b"0"],
 }
 
 # Commands are generated from templates such as `SET key value set*`. The words of a template are expanded as
@@ -84,14 +85,14 @@ POOLS = {
 # - `name+` stands for one to four values from `POOLS[name]`, or for one to four pairs of values if `name+` is
 #   a key of `PAIRS`.
 OPTIONS = {
-    "set": [*EXPIRY, "NX", "XX", "GET", "KEEPTTL"],
-    "getex": [*EXPIRY, "PERSIST"],
-    "condition": CONDITIONS,
+    "set": [*EXPIRY_OPTIONS, "NX", "XX", "GET", "KEEPTTL"],
+    "getex": [*EXPIRY_OPTIONS, "PERSIST"],
+    "condition": EXPIRE_CONDITIONS,
     "copy": ["DB db", "REPLACE"],
     "unit": ["BYTE", "BIT"],
     "lcs": ["LEN", "IDX", "MINMATCHLEN integer", "WITHMATCHLEN"],
     "samples": ["SAMPLES integer"],
-    "field": ["GET width bits", "SET width bits integer", "INCRBY width bits integer", "OVERFLOW overflow"],
+    "bitfield": ["GET encoding bit_offset", "SET encoding bit_offset integer", "INCRBY encoding bit_offset integer", "OVERFLOW overflow"],
     "flush": ["SYNC", "ASYNC"],
     "scan": ["MATCH pattern", "COUNT integer", "TYPE value"],
     "hello": ["SETNAME value"],
@@ -102,16 +103,16 @@ OPTIONS = {
     "zrange": ["LIMIT index index", "WITHSCORES", "REV"],
     "zlimit": ["LIMIT index index", "WITHSCORES"],
     "weights": ["WEIGHTS score score", "AGGREGATE MIN", "AGGREGATE MAX", "AGGREGATE SUM"],
-    "sort": ["LIMIT index index", "ASC", "DESC", "ALPHA", "ALPHA", "GET get", "STORE key"],
+    "sort": ["LIMIT index index", "ASC", "DESC", "ALPHA", "ALPHA", "GET sort_pattern", "STORE key"],
     "xcount": ["COUNT count"],
     "trim": ["MAXLEN count", "MAXLEN = count", "MAXLEN ~ count", "MINID id", "MINID ~ id LIMIT count", "LIMIT count", "NOMKSTREAM"],
-    "mk": ["MKSTREAM", "MKSTREAM", "ENTRIESREAD count"],
-    "claim": ["JUSTID", "FORCE", "RETRYCOUNT count", "LASTID id"],
-    "auto": ["COUNT count", "JUSTID"],
+    "xgroup_create": ["MKSTREAM", "MKSTREAM", "ENTRIESREAD count"],
+    "xclaim": ["JUSTID", "FORCE", "RETRYCOUNT count", "LASTID id"],
+    "xautoclaim": ["COUNT count", "JUSTID"],
     "geo": ["ASC", "DESC", "COUNT count", "WITHCOORD", "WITHDIST", "WITHHASH"],
 }
 PAIRS = {"pair+": "key value", "field+": "member value", "scored+": "score member"}
-STRINGS = """
+STRING_AND_GENERIC_COMMANDS = """
 SET key value|SET key value|SET key value set*|SET key value set*|SETNX key value|GETSET key value|GETDEL key
 SETEX key seconds value|PSETEX key millis value|GET key|GETEX key getex*|APPEND key value|STRLEN key
 SETRANGE key offset value|GETRANGE key offset offset|SUBSTR key offset offset|LCS key key lcs*
@@ -119,39 +120,39 @@ MGET key+|MSET pair+|MSETNX pair+
 INCR key|DECR key|INCRBY key integer|DECRBY key integer|INCRBYFLOAT key float|INCRBYFLOAT key float
 SETBIT key offset bit|GETBIT key offset|BITCOUNT key|BITCOUNT key offset offset unit*|BITPOS key bit
 BITPOS key bit offset|BITPOS key bit offset offset unit*|BITOP AND key key+|BITOP OR key key+|BITOP XOR key key+
-BITOP NOT key key|BITOP word key key|BITFIELD key field*|BITFIELD key field* field*|BITFIELD_RO key field*
+BITOP NOT key key|BITOP arbitrary_word key key|BITFIELD key bitfield*|BITFIELD key bitfield* bitfield*|BITFIELD_RO key bitfield*
 EXPIRE key seconds condition*|PEXPIRE key millis condition*|EXPIREAT key at_seconds condition*
 PEXPIREAT key at_millis condition*|PERSIST key|TTL key|PTTL key|EXPIRETIME key|PEXPIRETIME key
 DEL key+|UNLINK key+|EXISTS key+|TOUCH key+|TYPE key|RENAME key key|RENAMENX key key|COPY key key copy*|MOVE key db
 OBJECT ENCODING key|OBJECT REFCOUNT key|OBJECT FREQ key|MEMORY USAGE key samples*
 KEYS pattern|SCAN integer scan*|RANDOMKEY|DBSIZE|SELECT db|ECHO value|PING|PING value|FLUSHDB flush*|RESET
 COMMAND GETKEYS command|COMMAND GETKEYSANDFLAGS command|CONFIG SET value value|CONFIG GET value
-HELLO offset hello*|CLIENT SETNAME value|CLIENT GETNAME|CLIENT NO-EVICT word
-SCRIPT EXISTS value+|SCRIPT FLUSH flush*|FUNCTION FLUSH flush*|FUNCTION LIST word
-SLOWLOG GET offset|LATENCY RESET value|LATENCY HISTORY value|OBJECT word key|MEMORY word key|value key value
+HELLO offset hello*|CLIENT SETNAME value|CLIENT GETNAME|CLIENT NO-EVICT arbitrary_word
+SCRIPT EXISTS value+|SCRIPT FLUSH flush*|FUNCTION FLUSH flush*|FUNCTION LIST arbitrary_word
+SLOWLOG GET offset|LATENCY RESET value|LATENCY HISTORY value|OBJECT arbitrary_word key|MEMORY arbitrary_word key|value key value
 """
 # Commands that accept keys of any type.
-KEYS_OF_ANY_TYPE = """
+ANY_TYPE_COMMANDS = """
 DEL key|EXPIRE key seconds condition*|PERSIST key|TYPE key|RENAME key key|COPY key key copy*|MOVE key db|OBJECT ENCODING key
 SET key value|GET key|MGET key+|EXISTS key+|SCAN 0 scan*|SORT key sort*|SORT key ALPHA sort*|SORT_RO key sort*
 """
-HASHES = """
+HASH_COMMANDS = """
 HSET key field+|HSET key field+|HMSET key field+|HSETNX key member value|HGET key member|HMGET key member+|HDEL key member+
 HEXISTS key member|HLEN key|HSTRLEN key member|HKEYS key|HVALS key|HGETALL key|HINCRBY key member integer
 HINCRBYFLOAT key member float|HSCAN key 0 elementscan*|HRANDFIELD key 100|HRANDFIELD key 100 WITHVALUES
 """
-SETS = """
+SET_COMMANDS = """
 SADD key member+|SADD key member+|SADD key integer+|SREM key member+|SISMEMBER key member|SMISMEMBER key member+|SCARD key
 SMEMBERS key|SINTER key+|SUNION key+|SDIFF key+|SINTERSTORE key key+|SUNIONSTORE key key+|SDIFFSTORE key key+
 SINTERCARD 2 key key limit*|SMOVE key key member|SSCAN key 0 elementscan*|SRANDMEMBER key 100|SPOP key 100
 """
-LISTS = """
+LIST_COMMANDS = """
 LPUSH key value+|RPUSH key value+|RPUSH key member+|LPUSHX key member+|RPUSHX key member+|LPOP key|RPOP key|LPOP key count
 RPOP key count|LLEN key|LINDEX key index|LRANGE key index index|LRANGE key 0 -1|LSET key index value
 LINSERT key position member value|LREM key index member|LTRIM key index index|LPOS key member rank*|RPOPLPUSH key key
 LMOVE key key side side|LMPOP 2 key key side|LMPOP 2 key key side COUNT count
 """
-SORTED_SETS = """
+SORTED_SET_COMMANDS = """
 ZADD key scored+|ZADD key scored+|ZADD key zadd* score member|ZINCRBY key score member|ZREM key member+|ZSCORE key member
 ZMSCORE key member+|ZCARD key|ZCOUNT key bound bound|ZLEXCOUNT key lex lex|ZRANK key member|ZREVRANK key member
 ZRANGE key index index zrange*|ZRANGE key bound bound BYSCORE zrange*|ZREVRANGE key index index
@@ -160,24 +161,24 @@ ZREMRANGEBYRANK key index index|ZREMRANGEBYSCORE key bound bound|ZPOPMIN key|ZPO
 ZUNION 2 key key weights* WITHSCORES|ZINTER 2 key key weights*|ZDIFF 2 key key|ZUNIONSTORE key 2 key key weights*
 ZINTERSTORE key 2 key key weights*|ZDIFFSTORE key 2 key key|ZINTERCARD 2 key key limit*|ZRANGESTORE key key index index
 ZSCAN key 0 elementscan*|ZRANDMEMBER key 100 WITHSCORES
-GEOADD key degree degree member|GEOADD key 13.361389 38.115556 member|GEODIST key member member length|GEOPOS key member+
-GEOHASH key member+|GEOSEARCH key FROMLONLAT degree degree BYRADIUS distance length geo*
-GEOSEARCH key FROMMEMBER member BYBOX distance distance length geo*|GEORADIUS key degree degree distance length geo*
-GEOSEARCHSTORE key key FROMLONLAT 15 37 BYRADIUS distance length
+GEOADD key degree degree member|GEOADD key 13.361389 38.115556 member|GEODIST key member member distance_unit|GEOPOS key member+
+GEOHASH key member+|GEOSEARCH key FROMLONLAT degree degree BYRADIUS distance distance_unit geo*
+GEOSEARCH key FROMMEMBER member BYBOX distance distance distance_unit geo*|GEORADIUS key degree degree distance distance_unit geo*
+GEOSEARCHSTORE key key FROMLONLAT 15 37 BYRADIUS distance distance_unit
 """
-STREAMS = """
+STREAM_COMMANDS = """
 XADD key newid field+|XADD key newid field+|XADD key newid member value|XADD key trim* newid member value|XLEN key
 XRANGE key from to xcount*|XREVRANGE key to from xcount*|XDEL key id id|XTRIM key MAXLEN count|XTRIM key trim*
 XREAD xcount* STREAMS key id|XREAD COUNT 2 BLOCK 1 STREAMS key key id id|XSETID key 90-1|XSETID key 90-1 ENTRIESADDED 99 MAXDELETEDID id
-XGROUP CREATE key group 0 MKSTREAM|XGROUP CREATE key group id mk*|XGROUP SETID key group id|XGROUP DESTROY key group
+XGROUP CREATE key group 0 MKSTREAM|XGROUP CREATE key group id xgroup_create*|XGROUP SETID key group id|XGROUP DESTROY key group
 XGROUP CREATECONSUMER key group consumer|XGROUP DELCONSUMER key group consumer
 XREADGROUP GROUP group consumer xcount* STREAMS key >|XREADGROUP GROUP group consumer COUNT 2 STREAMS key >
 XREADGROUP GROUP group consumer STREAMS key id|XREADGROUP GROUP group consumer NOACK STREAMS key key > id
 XACK key group id id|XPENDING key group|XPENDING key group from to count|XPENDING key group IDLE idle from to 9 consumer
-XCLAIM key group consumer idle id id claim*|XAUTOCLAIM key group consumer idle from auto*
+XCLAIM key group consumer idle id id xclaim*|XAUTOCLAIM key group consumer idle from xautoclaim*
 XINFO STREAM key|XINFO GROUPS key|XINFO CONSUMERS key group|XINFO STREAM key FULL
 """
-HYPERLOGLOGS = "PFADD key|PFADD key member+|PFADD key value+|PFCOUNT key|PFCOUNT key+|PFMERGE key key+"
+HYPERLOGLOG_COMMANDS = "PFADD key|PFADD key member+|PFADD key value+|PFCOUNT key|PFCOUNT key+|PFMERGE key key+"
 
 
 def parse_templates(text):
@@ -185,17 +186,21 @@ def parse_templates(text):
     return text.replace("\n", "|").strip("|").split("|")
 
 
-STRING_TEMPLATES = parse_templates(STRINGS)
-# The test sends commands in sequences called rounds. Half of the rounds use `STRING_TEMPLATES`. Each of the
-# other rounds uses one or two of these families of commands, plus `KEYS_OF_ANY_TYPE`.
-FAMILIES = [parse_templates(text) for text in (HASHES, SETS, LISTS, SORTED_SETS, SORTED_SETS, STREAMS, STREAMS, HYPERLOGLOGS)]
+STRING_AND_GENERIC_TEMPLATES = parse_templates(STRING_AND_GENERIC_COMMANDS)
+# The test sends commands in sequences called rounds. Half of the rounds use
+# `STRING_AND_GENERIC_TEMPLATES`. Each of the other rounds uses one or two of the following families of
+# commands, plus `ANY_TYPE_COMMANDS`. A family that is listed twice is chosen more often.
+FAMILIES = [parse_templates(text) for text in (
+    HASH_COMMANDS, SET_COMMANDS, LIST_COMMANDS, SORTED_SET_COMMANDS, SORTED_SET_COMMANDS,
+    STREAM_COMMANDS, STREAM_COMMANDS, HYPERLOGLOG_COMMANDS,
+)]  # fmt: skip
 
 
 def choose_templates(rng):
     """Chooses the command templates for one round."""
     if rng.random() < 0.5:
-        return STRING_TEMPLATES
-    return [template for family in rng.sample(FAMILIES, rng.choice([1, 1, 2])) for template in family] + parse_templates(KEYS_OF_ANY_TYPE)
+        return STRING_AND_GENERIC_TEMPLATES
+    return [template for family in rng.sample(FAMILIES, rng.choice([1, 1, 2])) for template in family] + parse_templates(ANY_TYPE_COMMANDS)
 
 
 def random_command(rng, templates):
@@ -207,7 +212,7 @@ def random_command(rng, templates):
         mutate(rng, args)
     if rng.random() < 0.1:
         args[0] = args[0].swapcase()
-    is_excluded = is_huge(args) or has_short_ttl(args) or is_nondeterministic(args) or hits_redis_quirk(args)
+    is_excluded = creates_huge_string(args) or has_short_ttl(args) or is_nondeterministic(args) or hits_redis_quirk(args)
     return random_command(rng, templates) if is_excluded else args
 
 
@@ -221,7 +226,7 @@ def expand(rng, template):
             for _ in range(rng.randint(1, 4)):
                 yield from expand(rng, PAIRS.get(word, word[:-1]))
         elif word == "command":
-            yield from expand(rng, rng.choice(STRING_TEMPLATES))
+            yield from expand(rng, rng.choice(STRING_AND_GENERIC_TEMPLATES))
         else:
             yield rng.choice(POOLS[word]) if word in POOLS else word.encode()
 
@@ -229,19 +234,19 @@ def expand(rng, template):
 def mutate(rng, args):
     """Inserts, deletes, replaces or swaps an argument."""
     index = rng.randrange(1, len(args) + 1)
-    other = rng.randrange(1, len(args) + 1)
-    kind = rng.randrange(4)
-    if index == len(args) or kind == 0:
+    swap_index = rng.randrange(1, len(args) + 1)
+    mutation = rng.randrange(4)
+    if index == len(args) or mutation == 0:
         args.insert(index, rng.choice(POOLS[rng.choice(list(POOLS))]))
-    elif kind == 1:
+    elif mutation == 1:
         del args[index]
-    elif kind == 2:
+    elif mutation == 2:
         args[index] = rng.choice(POOLS[rng.choice(list(POOLS))])
-    elif other < len(args):
-        args[index], args[other] = args[other], args[index]
+    elif swap_index < len(args):
+        args[index], args[swap_index] = args[swap_index], args[index]
 
 
-def is_huge(args):
+def creates_huge_string(args):
     """Whether the command would create a string of many megabytes, which would only slow the test down."""
     if args[0].upper() not in (b"SETBIT", b"SETRANGE") or len(args) < 3 or not args[2].isdigit():
         return False
@@ -249,10 +254,11 @@ def is_huge(args):
 
 
 def is_nondeterministic(args):
-    """Whether the reply is random or depends on the clock."""
+    """Whether the command's reply is random or depends on the clock."""
     if args[0].upper() == b"XADD" and b"*" in args:
         return True
     if args[0].upper() in (b"SPOP", b"SRANDMEMBER", b"HRANDFIELD", b"ZRANDMEMBER"):
+        # A count of 100 exceeds the size of the collection, so these commands then return all elements.
         return len(args) < 3 or args[2] != b"100"
     return False
 
@@ -267,18 +273,18 @@ def hits_redis_quirk(args):
     name, options = args[0].upper(), [arg.upper() for arg in args]
     if name == b"XSETID":
         # Since Redis 7.2, XSETID rejects an ID that is lower than the ID of a deleted entry. Allow only
-        # `90-1`, which is higher than all IDs in `NEW_IDS`.
+        # `90-1`, which is higher than all IDs in `XADD_IDS`.
         return args[2:3] != [b"90-1"]
     if name == b"XREADGROUP":
-        # Redis treats the maximum ID as `>`.
-        return IDS[-1] in args
-    is_sorting_numbers = name == b"SORT" and b"STORE" in options and b"ALPHA" not in options
-    return is_sorting_numbers or (name == b"BITFIELD" and b"-9223372036854775808" in args)
+        # Redis treats the maximum stream ID like the special ID `>`, which requests undelivered entries.
+        return STREAM_IDS[-1] in args
+    stores_numeric_sort = name == b"SORT" and b"STORE" in options and b"ALPHA" not in options
+    return stores_numeric_sort or (name == b"BITFIELD" and b"-9223372036854775808" in args)
 
 
 def has_short_ttl(args):
     """Whether the command may set a TTL that expires during the test."""
-    starts = [index + 1 for index, arg in enumerate(args) if arg.upper() in (b"EX", b"PX")]
+    ttl_indexes = [index + 1 for index, arg in enumerate(args) if arg.upper() in (b"EX", b"PX")]
     if args[0].upper() in (b"SETEX", b"PSETEX", b"EXPIRE", b"PEXPIRE"):
-        starts.append(2)
-    return any(arg.isdigit() and 0 < int(arg) < 100_000 for index in starts for arg in args[index : index + 1])
+        ttl_indexes.append(2)
+    return any(arg.isdigit() and 0 < int(arg) < 100_000 for index in ttl_indexes for arg in args[index : index + 1])

@@ -10,34 +10,35 @@ import re
 
 from harness.packages import install_dir, install_once, run
 
-VERSION = "7.0"
+REDIS_VERSION = "7.0"
 APT_SOURCES = "/etc/apt/sources.list"
 # The suite configures Redis's encodings and persistence. Gyre has no such settings, and the resulting error
 # would abort the unit. So the first entry of `PATCHES` makes the suite skip the CONFIG commands for the
 # settings that match this pattern.
 REDIS_ONLY_SETTINGS = "(hash|list|set|zset)-max-|list-compress-|hll-sparse-|sanitize-|save$|save |rdb-"
 # The end of the Tcl procedure through which the suite sends commands.
-CALL = '    [srv $level "client"] {*}$args\n}'
+SEND_COMMAND_TCL = '    [srv $level "client"] {*}$args\n}'
 # Tcl code that waits until the client `$id` is blocked, and then unblocks it.
-UNBLOCK = """wait_for_condition 500 10 {[string match *flags=b* [r client list id $id]]} else {fail "not blocked"}
+WAIT_AND_UNBLOCK_TCL = """wait_for_condition 500 10 {[string match *flags=b* [r client list id $id]]} else {fail "not blocked"}
         r client unblock $id"""
 # Each patch is a file, a text in that file, and the replacement for that text.
 PATCHES = [
     (
         "tests/test_helper.tcl",
-        CALL,
-        f'    if {{[regexp -nocase {{^config (set|get) ({REDIS_ONLY_SETTINGS})}} $args]}} {{return "[lindex $args 2] 0"}}\n{CALL}',
+        SEND_COMMAND_TCL,
+        f'    if {{[regexp -nocase {{^config (set|get) ({REDIS_ONLY_SETTINGS})}} $args]}} {{return "[lindex $args 2] 0"}}\n{SEND_COMMAND_TCL}',
     ),
-    # Since Redis 7.2, scores are printed in the shortest form that round-trips. Make Tcl print them in that
-    # form too. Also avoid random scores below 0.001, which Tcl still formats differently.
+    # Since Redis 7.2, scores are printed in the shortest form that round-trips. Gyre does the same, so
+    # make Tcl print them in that form too. Also avoid random scores below 0.001, which Tcl still formats
+    # differently from Gyre.
     ("tests/test_helper.tcl", "set tcl_precision 17", "set tcl_precision 0"),
     ("tests/unit/type/zset.tcl", "set score [expr rand()]", "set score [expr {rand() + 1}]"),
     # These tests are tagged `external:skip`, which means that they need a server that the suite starts
     # itself. Remove the tag, because they also work against an external server.
     ("tests/unit/pubsubshard.tcl", 'external:skip"}} {\n    test "SPUBLISH/SSUBSCRIBE basics"', '"}} {\n    test "SPUBLISH/SSUBSCRIBE basics"'),
-    # The ACL tests also work against an external server, despite their tag. In addition, update the replies
-    # that they expect: since Redis 7.2, permission errors name the user, and are worded differently for keys
-    # and channels.
+    # Remove `external:skip` from the ACL tests too. In addition, update the replies that they expect. Gyre
+    # replies as Redis 7.2 does, where permission errors name the user, and the errors about keys and channels
+    # have a new wording.
     ("tests/unit/acl.tcl", '{"acl external:skip"}} {\n    test {Connections start', '{"acl"}} {\n    test {Connections start'),
     ("tests/unit/acl.tcl", "on nopass resetchannels &foo", "on nopass sanitize-payload resetchannels &foo"),
     ("tests/unit/acl.tcl", '"This user has', '"User scripter has'),
@@ -46,8 +47,8 @@ PATCHES = [
     ("tests/unit/acl-v2.tcl", '"This user has', '"User command-test has'),
     ("tests/unit/acl-v2.tcl", "NOPERM*keys*", "NOPERM*key*"),
     ("tests/unit/acl.tcl", "NOPERM*channels*", "NOPERM*channel*"),
-    # Gyre has no MIGRATE. Disable its checks by replacing the two Tcl comments around them with `if 0 {` and
-    # `}`.
+    # Gyre has no MIGRATE. Disable the assertions about MIGRATE by replacing the two Tcl comments around them
+    # with `if 0 {` and `}`.
     ("tests/unit/acl-v2.tcl", "        # Test migrate, which is marked with incomplete keys", "        if 0 {"),
     ("tests/unit/acl-v2.tcl", "        # Test SORT, which is marked with incomplete keys", "        }"),
     # This test assumes that one client's XREADGROUP blocks before another client's commands run. Wait until
@@ -61,11 +62,12 @@ PATCHES = [
     # This test waits until any client is blocked, but the blocked client may be one that the previous test
     # has just disconnected. `CLIENT UNBLOCK` then runs too early and has no effect, and the test hangs. Wait
     # for the test's own client instead.
-    ("tests/unit/type/list.tcl", "wait_for_blocked_client\n        r client unblock $id", UNBLOCK),
+    ("tests/unit/type/list.tcl", "wait_for_blocked_client\n        r client unblock $id", WAIT_AND_UNBLOCK_TCL),
     # Another client must push to the list before this blocking pop times out. Lengthen the timeout, so that
     # the test also passes on a busy machine.
     ("tests/unit/type/list.tcl", "$pop blist1 0.1", "$pop blist1 9.1"),
-    # This test assumes that an earlier stream test has emptied the database.
+    # This test assumes that an earlier stream test has emptied the database. Flush the database first, so
+    # that the test does not depend on that earlier test.
     ("tests/unit/keyspace.tcl", "test {MOVE basic usage} {", "test {MOVE basic usage} {\n        r flushdb"),
 ]
 
@@ -78,36 +80,37 @@ def directory():
 
     def install():
         os.makedirs(root)
-        _fetch(root)
-        (archive,) = glob.glob(f"{root}/redis_{VERSION}*.orig.tar.gz")
+        _download_package(root)
+        (archive,) = glob.glob(f"{root}/redis_{REDIS_VERSION}*.orig.tar.gz")
         run(["tar", "-xf", archive], cwd=root)
         for path, old, new in PATCHES:
-            _patch(os.path.join(_source(root), path), old, new)
+            _patch(os.path.join(_source_tree(root), path), old, new)
 
     install_once(root, install)
-    return _source(root)
+    return _source_tree(root)
 
 
-def _source(root):
+def _source_tree(root):
+    """Returns the subdirectory of `root` into which the archive was extracted."""
     (runtest,) = glob.glob(f"{root}/*/runtest")
     return os.path.dirname(runtest)
 
 
-def _fetch(root):
+def _download_package(root):
     """Downloads the source package with apt.
 
     The machine's apt sources usually omit source packages, so this function runs apt with its own copies of
     the source lists, in which every entry is changed to `deb-src`.
     """
-    parts = os.path.join(root, "parts")
-    os.makedirs(parts)
+    source_lists_dir = os.path.join(root, "parts")
+    os.makedirs(source_lists_dir)
     os.makedirs(os.path.join(root, "lists", "partial"))
     for path in [*glob.glob(APT_SOURCES), *glob.glob(f"{APT_SOURCES}.d/*.list"), *glob.glob(f"{APT_SOURCES}.d/*.sources")]:
         with open(path) as file:
             text = re.sub(r"^deb ", "deb-src ", file.read(), flags=re.MULTILINE)
-        with open(os.path.join(parts, os.path.basename(path).replace("sources.list", "all.list")), "w") as file:
+        with open(os.path.join(source_lists_dir, os.path.basename(path).replace("sources.list", "all.list")), "w") as file:
             file.write(re.sub(r"^Types:.*", "Types: deb-src", text, flags=re.MULTILINE))
-    apt = ["apt-get", "-q", "-o", "Dir::Etc::sourcelist=/dev/null", "-o", f"Dir::Etc::sourceparts={parts}"]
+    apt = ["apt-get", "-q", "-o", "Dir::Etc::sourcelist=/dev/null", "-o", f"Dir::Etc::sourceparts={source_lists_dir}"]
     apt += ["-o", f"Dir::State::lists={root}/lists", "-o", f"Dir::Cache={root}"]
     run([*apt, "update"])
     run([*apt, "source", "--download-only", "redis"], cwd=root)

@@ -1,6 +1,6 @@
 """Minimal RESP clients, with which the tests query a server without a client library.
 
-The tests use these clients only as tools. The clients under test are listed in matrix.py.
+These clients are not themselves under test. The client libraries that are tested are listed in matrix.py.
 """
 
 import socket
@@ -40,29 +40,29 @@ class Resp:
         lost connection.
         """
         self.socket.sendall(encode(arguments))
-        reply = self._read()
+        reply = self._read_reply()
         if isinstance(reply, RespError):
             raise reply
         return reply
 
-    def _read(self):
+    def _read_reply(self):
         line = self.reader.readline()
         if not line.endswith(b"\r\n"):
             raise ConnectionError("the server closed the connection")
-        kind, rest = line[:1], line[1:-2]
-        if kind == b"+":
-            return rest.decode()
-        if kind == b"-":
-            return RespError(rest.decode())
-        if kind == b":":
-            return int(rest)
-        if kind == b"$":
-            return self._bulk(int(rest))
-        if kind == b"*":
-            return None if int(rest) < 0 else [self._read() for _ in range(int(rest))]
+        type_byte, payload = line[:1], line[1:-2]
+        if type_byte == b"+":
+            return payload.decode()
+        if type_byte == b"-":
+            return RespError(payload.decode())
+        if type_byte == b":":
+            return int(payload)
+        if type_byte == b"$":
+            return self._read_bulk_string(int(payload))
+        if type_byte == b"*":
+            return None if int(payload) < 0 else [self._read_reply() for _ in range(int(payload))]
         raise ConnectionError(f"not a RESP2 reply: {line[:80]!r}")
 
-    def _bulk(self, length):
+    def _read_bulk_string(self, length):
         if length < 0:
             return None
         data = self.reader.read(length + 2)
@@ -88,12 +88,12 @@ class RawResp:
         line = self.reader.readline()
         if not line.endswith(b"\r\n"):
             raise ConnectionError("the server closed the connection")
-        kind, count = line[:1], line[1:-2]
-        if kind in b"$=!" and count != b"-1":
+        type_byte, count = line[:1], line[1:-2]
+        if type_byte in b"$=!" and count != b"-1":
             return line + self.reader.read(int(count) + 2)
-        if kind in b"*~>%|" and count != b"-1":
-            items = int(count) * (2 if kind in b"%|" else 1)
-            return line + b"".join(self.read_reply() for _ in range(items))
+        if type_byte in b"*~>%|" and count != b"-1":
+            element_count = int(count) * (2 if type_byte in b"%|" else 1)
+            return line + b"".join(self.read_reply() for _ in range(element_count))
         return line
 
 
@@ -113,7 +113,7 @@ def encode(arguments):
 
 
 def cluster_info(address, timeout_s=1.0):
-    """Returns a server's `CLUSTER INFO` as a dict, which is empty if the server does not respond."""
+    """Returns a server's `CLUSTER INFO` as a dict. The dict is empty if the request fails."""
     try:
         with Resp(address, timeout_s) as connection:
             text = connection.call("CLUSTER", "INFO").decode()

@@ -17,7 +17,7 @@ import time
 import traceback
 from dataclasses import dataclass
 
-CASE_SECONDS = 100
+CASE_TIMEOUT_SECONDS = 100
 DETAIL_CHARS_MAX = 500
 
 
@@ -31,9 +31,9 @@ class Job:
       `redis-cli -c`. It differs from `entry` only with real Redis, whose Redis Cluster is a separate set of
       servers.
     - `cases` lists the names of the cases to run.
-    - `prefix` is a part of every key name, and is unique to this run.
-    - `many` is the number of keys or commands in the bulk cases, such as `scan` and `pipeline`.
-    - `flush` allows a case to flush databases.
+    - `prefix` begins every key name or its hash tag, and is unique to this run.
+    - `item_count` is the number of keys or commands in the large cases, such as `scan` and `pipeline`.
+    - `may_flush` allows a case to flush databases.
     """
 
     client: str
@@ -42,8 +42,8 @@ class Job:
     cluster_entry: str
     cases: list
     prefix: str
-    many: int
-    flush: bool
+    item_count: int
+    may_flush: bool
 
     def key(self, case, name=""):
         """Returns a key that is unique to this run and case. All keys of a case have the same hash tag,
@@ -61,8 +61,8 @@ def parse_arguments():
     parser = argparse.ArgumentParser()
     for flag in ("--client", "--entry", "--nodes", "--cluster-entry", "--cases", "--prefix"):
         parser.add_argument(flag, required=True)
-    parser.add_argument("--many", type=int, default=10_000)
-    parser.add_argument("--flush", action="store_true")
+    parser.add_argument("--item-count", type=int, default=10_000)
+    parser.add_argument("--may-flush", action="store_true")
     arguments = vars(parser.parse_args())
     arguments["nodes"] = arguments["nodes"].split(",")
     arguments["cases"] = arguments["cases"].split(",")
@@ -73,38 +73,38 @@ def run(cases):
     """Runs and reports each case that the command line selects. `cases` maps case names to functions."""
     job = parse_arguments()
     for name in job.cases:
-        started = time.monotonic()
+        start_time = time.monotonic()
         try:
             run_case(cases[name], job)
             detail, passed = "", True
         except BaseException as error:  # report every exception, including KeyboardInterrupt
             detail, passed = format_error(error), False
-        report(job.client, name, passed, detail, started)
+        report(job.client, name, passed, detail, start_time)
 
 
 def run_case(case, job):
-    """Runs one case with a timeout of `CASE_SECONDS`."""
+    """Runs one case with a timeout of `CASE_TIMEOUT_SECONDS`."""
     if inspect.iscoroutinefunction(case):
-        asyncio.run(asyncio.wait_for(case(job), CASE_SECONDS))
+        asyncio.run(asyncio.wait_for(case(job), CASE_TIMEOUT_SECONDS))
         return
-    with deadline(CASE_SECONDS):
+    with time_limit(CASE_TIMEOUT_SECONDS):
         case(job)
 
 
 @contextlib.contextmanager
-def deadline(seconds):
-    """Raises `TimeoutError` in blocking code after `seconds`."""
+def time_limit(seconds):
+    """Interrupts the body of the `with` statement with a `TimeoutError` if it runs longer than `seconds`."""
 
     def on_alarm(*_):
         raise TimeoutError(f"the case took more than {seconds} s")
 
-    previous = signal.signal(signal.SIGALRM, on_alarm)
+    previous_handler = signal.signal(signal.SIGALRM, on_alarm)
     signal.alarm(seconds)
     try:
         yield
     finally:
         signal.alarm(0)
-        signal.signal(signal.SIGALRM, previous)
+        signal.signal(signal.SIGALRM, previous_handler)
 
 
 def format_error(error):
@@ -116,9 +116,9 @@ def format_error(error):
     return f"{type(error).__name__}: {error}{location}"[:DETAIL_CHARS_MAX]
 
 
-def report(client, case, ok, detail, started):
-    """Prints the JSON result line of a case. `started` is its start time, from `time.monotonic`."""
-    ms = round((time.monotonic() - started) * 1000)
+def report(client, case, ok, detail, start_time):
+    """Prints the JSON result line of a case. `start_time` is a value of `time.monotonic()`."""
+    ms = round((time.monotonic() - start_time) * 1000)
     print(json.dumps({"client": client, "case": case, "ok": ok, "detail": detail, "ms": ms}), flush=True)
 
 
@@ -144,5 +144,5 @@ def patterned_bytes(size):
     """Returns `size` bytes of a pattern that repeats only every 65,537 bytes. That period is not a multiple
     of any usual buffer size, so a test notices if a chunk of the bytes ends up at the wrong offset.
     """
-    period = bytes((i * 7 + (i >> 8) * 13 + (i >> 16)) & 0xFF for i in range(65_537))
-    return (period * (size // len(period) + 1))[:size]
+    pattern = bytes((i * 7 + (i >> 8) * 13 + (i >> 16)) & 0xFF for i in range(65_537))
+    return (pattern * (size // len(pattern) + 1))[:size]

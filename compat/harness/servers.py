@@ -1,7 +1,7 @@
 """Starts and stops the servers under test: a Gyre cluster, or real Redis for comparison.
 
-Each process runs in its own Unix session. It is stopped by its PID and never by its name, so that other
-servers on the machine are not affected.
+Each server process runs in its own Unix session. A process is stopped by its PID and never by its name, so
+that other servers on the machine are not affected.
 """
 
 import os
@@ -14,7 +14,8 @@ import tempfile
 from harness.resp import Resp, RespError, cluster_info, wait_until
 
 READY_SECONDS = 60.0
-STOP_SECONDS = 15.0
+"""How long a test waits for a server to become ready."""
+STOP_TIMEOUT_SECONDS = 15.0
 
 
 def free_ports(count):
@@ -67,15 +68,15 @@ class Process:
         return self.child.poll() is None
 
     def stop(self, stop_signal=signal.SIGTERM):
-        """Sends `stop_signal`, and then SIGKILL if the process has not exited after `STOP_SECONDS`."""
+        """Sends `stop_signal`, and then SIGKILL if the process is still running after a timeout."""
         if not self.running():
             return
         self.child.send_signal(stop_signal)
         try:
-            self.child.wait(STOP_SECONDS)
+            self.child.wait(STOP_TIMEOUT_SECONDS)
         except subprocess.TimeoutExpired:
             self.child.kill()
-            self.child.wait(STOP_SECONDS)
+            self.child.wait(STOP_TIMEOUT_SECONDS)
 
     def log_tail(self, lines=15):
         """The last lines of the log, for a failure report."""
@@ -85,7 +86,7 @@ class Process:
 
 class Servers:
     """Base class for servers that a test starts, kills and restarts. Subclasses set `ports`, `processes` and
-    `directory`.
+    `directory`, and define the methods `start` and `wait_ready`.
     """
 
     @property
@@ -111,7 +112,7 @@ class Servers:
         self.processes[index].stop(signal.SIGKILL)
 
     def stop(self):
-        """Stops all nodes and removes the directory."""
+        """Stops all nodes and removes their temporary directory."""
         for process in self.processes:
             if process:
                 process.stop()
@@ -155,16 +156,17 @@ class GyreCluster(Servers):
         return len(self.processes) - 1
 
     def ring_state(self, index):
-        """Returns the step of the ring transition and the number of active nodes, as seen by node `index`.
+        """Returns the current step of the ring transition, and the number of nodes that are in the state
+        `active` (rather than joining or leaving, for example), as node `index` reports them.
 
         The step is "pending" if a transition is about to start, and "none" if the ring is stable.
         """
         with Resp(self.addresses[index], READY_SECONDS) as node:
-            status = node.call("GYRE", "TOPOLOGY")
-        status = dict(zip(status[::2], status[1::2]))
-        states = [dict(zip(node[::2], node[1::2]))[b"state"] for node in status[b"nodes"]]
-        step = status[b"step"].decode()
-        is_pending = step == "none" and status[b"changing"]
+            topology = node.call("GYRE", "TOPOLOGY")
+        topology = dict(zip(topology[::2], topology[1::2]))
+        states = [dict(zip(fields[::2], fields[1::2]))[b"state"] for fields in topology[b"nodes"]]
+        step = topology[b"step"].decode()
+        is_pending = step == "none" and topology[b"changing"]
         return "pending" if is_pending else step, states.count(b"active")
 
     def wait_ready(self):
@@ -172,11 +174,11 @@ class GyreCluster(Servers):
         nodes' logs.
         """
         try:
-            wait_until("every node reports cluster_state:ok and knows all nodes", self._ready, READY_SECONDS)
+            wait_until("every node reports cluster_state:ok and knows all nodes", self._is_ready, READY_SECONDS)
         except (TimeoutError, RuntimeError) as error:
             raise RuntimeError(f"{error}\n{self.logs()}") from error
 
-    def _ready(self):
+    def _is_ready(self):
         for index, process in enumerate(self.processes):
             if not process.running():
                 raise RuntimeError(f"node {index} exited with status {process.child.returncode}")
@@ -184,8 +186,8 @@ class GyreCluster(Servers):
 
     def logs(self):
         """The last log lines of every node."""
-        started = [(index, process) for index, process in enumerate(self.processes) if process]
-        return "\n".join(f"--- node {index}\n{process.log_tail()}" for index, process in started)
+        started_processes = [(index, process) for index, process in enumerate(self.processes) if process]
+        return "\n".join(f"--- node {index}\n{process.log_tail()}" for index, process in started_processes)
 
 
 class RedisReference:
@@ -197,10 +199,10 @@ class RedisReference:
         self.binary = binary
         self.directory = tempfile.mkdtemp(prefix="redis-reference-")
         self.processes = []
-        self.standalone, *self.cluster = [f"127.0.0.1:{port}" for port in self._ports(1 + cluster_nodes)]
+        self.standalone, *self.cluster = [f"127.0.0.1:{port}" for port in self._free_redis_ports(1 + cluster_nodes)]
 
     @staticmethod
-    def _ports(count):
+    def _free_redis_ports(count):
         """Returns `count` free ports, none of them above 55,535. Redis Cluster adds 10,000 to a port to get
         the port of its cluster bus, and that sum must be a valid port too.
         """
@@ -242,7 +244,7 @@ class RedisReference:
             wait_until(f"{address} is in the cluster", lambda a=address: is_cluster_ready(a, 3), READY_SECONDS)
 
     def stop(self):
-        """Stops all servers and removes the directory."""
+        """Stops all servers and removes their temporary directory."""
         for process in self.processes:
             process.stop()
         shutil.rmtree(self.directory, ignore_errors=True)
@@ -279,7 +281,7 @@ def responds_to_ping(address):
         return False
 
 
-def is_cluster_ready(address, nodes):
-    """Whether the server at `address` reports a healthy cluster of `nodes` nodes."""
+def is_cluster_ready(address, node_count):
+    """Whether the server at `address` reports a healthy cluster of `node_count` nodes."""
     info = cluster_info(address)
-    return info.get("cluster_state") == "ok" and info.get("cluster_known_nodes") == str(nodes)
+    return info.get("cluster_state") == "ok" and info.get("cluster_known_nodes") == str(node_count)

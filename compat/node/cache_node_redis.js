@@ -3,7 +3,7 @@
 // is closed, the script repeatedly reads two keys through node-redis's cache: `cache:busy`, which changes
 // frequently, and `cache:quiet`, which never changes.
 //
-// For each value of `cache:busy`, the script prints the value and the times at which it first and last read
+// For each value of `cache:busy`, the script prints the value and the times of the first and the last read of
 // that value, in milliseconds since the Unix epoch. The last line is `quiet N 0`, where N is the number of
 // reads of `cache:quiet`. The 0 is only padding, so that this line has three fields like the other lines.
 
@@ -15,19 +15,19 @@ async function main() {
   await client.connect();
   let isStopped = false;
   process.stdin.on('end', () => { isStopped = true; }).resume();
-  let [current, firstSeenMs, lastSeenMs, quietReads] = [null, 0, 0, 0];
+  let [currentValue, firstReadMs, lastReadMs, quietReads] = [null, 0, 0, 0];
   while (!isStopped) {
-    const requestedMs = Date.now();
+    const requestTimeMs = Date.now();
     try {
       const value = await client.get('cache:busy');
       quietReads += (await client.get('cache:quiet')) !== null;
-      if (value !== current) {
-        if (current !== null) console.log(`${current} ${firstSeenMs} ${lastSeenMs}`);
-        [current, firstSeenMs] = [value, requestedMs];
+      if (value !== currentValue) {
+        if (currentValue !== null) console.log(`${currentValue} ${firstReadMs} ${lastReadMs}`);
+        [currentValue, firstReadMs] = [value, requestTimeMs];
       }
-      lastSeenMs = requestedMs;
+      lastReadMs = requestTimeMs;
     } catch { /* requests may time out while a node is down */ }
-    await new Promise((done) => setTimeout(done, 1));
+    await new Promise((resolve) => setTimeout(resolve, 1));
   }
   console.log(`quiet ${quietReads} 0`);
   process.exit(0);

@@ -21,8 +21,8 @@ async function open(job, address, db) {
 
 function standaloneAdapter(redis) {
   return adapter(redis, {
-    callEntry: (args) => redis.call(...args),
-    scan: (match) => scanNode(redis, match),
+    callEntryNode: (args) => redis.call(...args),
+    scan: (pattern) => scanNode(redis, pattern),
     pipeline: async (commands) => repliesOrErrors(await redis.pipeline(withLowercaseNames(commands)).exec()),
     async listen(channel, pattern, onMessage) {
       const listener = redis.duplicate();
@@ -39,32 +39,33 @@ function standaloneAdapter(redis) {
 
 function clusterAdapter(cluster, job) {
   // The entry node is the node to which the client first connected.
-  const entryNode = () => cluster.nodes('master').find((each) => `${each.options.host}:${each.options.port}` === job.entry);
+  const entryNode = () => cluster.nodes('master').find((node) => `${node.options.host}:${node.options.port}` === job.entry);
   return adapter(cluster, {
-    async callEntry(args) {
+    async callEntryNode(args) {
       if (!entryNode()) {
         // ioredis drops a disconnected node from its pool, and adds it again when the slot map is refreshed.
-        await new Promise((done) => cluster.refreshSlotsCache(done));
+        // Refresh the map before failing, so that the caller's retry finds the node.
+        await new Promise((resolve) => cluster.refreshSlotsCache(resolve));
         throw new Error('the entry node is not in the connection pool');
       }
       return entryNode().call(...args);
     },
     nodes: async () => cluster.nodes('master'),
-    scan: async (match) => (await Promise.all(cluster.nodes('master').map((each) => scanNode(each, match)))).flat(),
+    scan: async (pattern) => (await Promise.all(cluster.nodes('master').map((node) => scanNode(node, pattern)))).flat(),
     // Send the commands individually, because a cluster pipeline in ioredis needs all keys on one node.
     async pipeline(commands) {
-      const settled = await Promise.allSettled(commands.map((args) => cluster.call(...args)));
-      return settled.map((each) => (each.status === 'fulfilled' ? each.value : each.reason));
+      const results = await Promise.allSettled(commands.map((args) => cluster.call(...args)));
+      return results.map((result) => (result.status === 'fulfilled' ? result.value : result.reason));
     },
   });
 }
 
 /**
- * Returns an adapter for `client`. The adapter has the client's own methods under uppercase names, the helper
- * methods that are the same for standalone and cluster clients, and the methods in `extra`.
+ * Returns an adapter for `client`. The adapter has three kinds of methods: the client's own methods under
+ * uppercase names, the helpers that are the same for standalone and cluster clients, and `extraMethods`.
  */
-function adapter(client, extra) {
-  const common = {
+function adapter(client, extraMethods) {
+  const commonMethods = {
     setWith: (key, value, options) => client.set(key, value, ...optionArgs(options)),
     getexWith: (key, options) => client.getex(key, ...optionArgs(options)),
     getBuffer: (key) => client.getBuffer(key),
@@ -77,10 +78,10 @@ function adapter(client, extra) {
     hscanPage: async (key) => toPairs((await client.hscan(key, 0, 'COUNT', 100))[1]),
     sscanPage: async (key) => (await client.sscan(key, 0, 'COUNT', 100))[1],
     lpopMany: (key, count) => client.lpop(key, count),
-    call: (_key, ...rest) => client.call(...rest),
+    call: (_key, ...args) => client.call(...args),
     close: async () => client.disconnect(),
   };
-  return new Proxy({ ...common, ...extra }, {
+  return new Proxy({ ...commonMethods, ...extraMethods }, {
     get: (methods, name) => methods[name] || client[String(name).toLowerCase()]?.bind(client),
   });
 }
@@ -91,26 +92,27 @@ function optionArgs(options) {
 }
 
 /** Converts a flat list such as `[a, 1, b, 2]` to pairs: `[[a, 1], [b, 2]]`. */
-function toPairs(flat) {
-  return Array.from({ length: flat.length / 2 }, (_, i) => flat.slice(2 * i, 2 * i + 2));
+function toPairs(flatList) {
+  return Array.from({ length: flatList.length / 2 }, (_, i) => flatList.slice(2 * i, 2 * i + 2));
 }
 
-function toScoredPairs(flat) {
-  return toPairs(flat).map(([member, score]) => [member, Number(score)]);
+function toScoredPairs(flatList) {
+  return toPairs(flatList).map(([member, score]) => [member, Number(score)]);
 }
 
 function withLowercaseNames(commands) {
-  return commands.map(([name, ...rest]) => [name.toLowerCase(), ...rest]);
+  return commands.map(([name, ...args]) => [name.toLowerCase(), ...args]);
 }
 
+/** Converts the `[error, reply]` pairs that an ioredis pipeline returns to one value each. */
 function repliesOrErrors(replies) {
   return replies.map(([error, reply]) => error || reply);
 }
 
-async function scanNode(redis, match) {
-  const found = [];
-  for await (const keys of redis.scanStream({ match, count: 1000 })) found.push(...keys);
-  return found;
+async function scanNode(redis, pattern) {
+  const foundKeys = [];
+  for await (const keys of redis.scanStream({ match: pattern, count: 1000 })) foundKeys.push(...keys);
+  return foundKeys;
 }
 
 run(workload(open, isCluster));

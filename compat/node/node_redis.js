@@ -1,7 +1,7 @@
 'use strict';
-// Runs the test cases of workload.js with node-redis: its standalone client, using RESP3 (the default) or
-// RESP2, or its cluster client. Each client is wrapped in an adapter, whose methods are listed at the top of
-// workload.js.
+// Runs the test cases of workload.js with one of three node-redis clients: the standalone client with RESP3
+// (the default), the standalone client with RESP2, or the cluster client. Each client is wrapped in an
+// adapter, whose methods are listed at the top of workload.js.
 
 const { createClient, createCluster, RESP_TYPES } = require('redis');
 const { run } = require('./runner.js');
@@ -23,8 +23,8 @@ async function open(job, address, database) {
 function standaloneAdapter(client) {
   return adapter(client, {
     call: (_key, ...args) => client.sendCommand(args),
-    callEntry: (args) => client.sendCommand(args),
-    scan: (match) => scanNode(client, match),
+    callEntryNode: (args) => client.sendCommand(args),
+    scan: (pattern) => scanNode(client, pattern),
     async listen(channel, pattern, onMessage) {
       const listener = client.duplicate();
       listener.on('error', () => {});
@@ -38,24 +38,24 @@ function standaloneAdapter(client) {
 
 function clusterAdapter(cluster, job) {
   // The entry node is the node to which the client first connected.
-  const entryNode = async () => cluster.nodeClient(cluster.masters.find((each) => each.address === job.entry));
+  const entryNode = async () => cluster.nodeClient(cluster.masters.find((node) => node.address === job.entry));
   return adapter(cluster, {
     call: (key, ...args) => cluster.sendCommand(key, false, args),
-    callEntry: async (args) => (await entryNode()).sendCommand(args),
-    nodes: () => Promise.all(cluster.masters.map((each) => cluster.nodeClient(each))),
-    async scan(match) {
-      const parts = await Promise.all(cluster.masters.map(async (each) => scanNode(await cluster.nodeClient(each), match)));
-      return parts.flat();
+    callEntryNode: async (args) => (await entryNode()).sendCommand(args),
+    nodes: () => Promise.all(cluster.masters.map((node) => cluster.nodeClient(node))),
+    async scan(pattern) {
+      const keysByNode = await Promise.all(cluster.masters.map(async (node) => scanNode(await cluster.nodeClient(node), pattern)));
+      return keysByNode.flat();
     },
   });
 }
 
 /**
- * Returns an adapter for `client`. The adapter has the client's own methods, the helper methods that are the
- * same for standalone and cluster clients, and the methods in `extra`.
+ * Returns an adapter for `client`. The adapter has three kinds of methods: the client's own methods, the
+ * helpers that are the same for standalone and cluster clients, and `extraMethods`.
  */
-function adapter(client, extra) {
-  const common = {
+function adapter(client, extraMethods) {
+  const commonMethods = {
     setWith: (key, value, options) => client.set(key, value, toSetOptions(options)),
     getexWith: (key, options) => client.getEx(key, options.PERSIST ? { type: 'PERSIST' } : { type: 'EX', value: options.EX }),
     getBuffer: (key) => client.withTypeMapping(AS_BUFFER).get(key),
@@ -74,13 +74,13 @@ function adapter(client, extra) {
     sscanPage: async (key) => (await client.sScan(key, '0', { COUNT: 100 })).members,
     lpopMany: (key, count) => client.lPopCount(key, count),
     async pipeline(commands) { // node-redis pipelines the commands of one event-loop tick automatically
-      const settled = await Promise.allSettled(commands.map((args) => extra.call(args[1], ...args)));
-      return settled.map((each) => (each.status === 'fulfilled' ? each.value : each.reason));
+      const results = await Promise.allSettled(commands.map((args) => extraMethods.call(args[1], ...args)));
+      return results.map((result) => (result.status === 'fulfilled' ? result.value : result.reason));
     },
     SETEX: (...args) => client.setEx(...args),
     close: async () => client.destroy(),
   };
-  return new Proxy({ ...common, ...extra }, { get: (methods, name) => methods[name] || client[name]?.bind(client) });
+  return new Proxy({ ...commonMethods, ...extraMethods }, { get: (methods, name) => methods[name] || client[name]?.bind(client) });
 }
 
 /** Converts options such as `{ EX: 10, NX: true }` to the format of node-redis 5 and later. */
@@ -95,10 +95,10 @@ function toSetOptions({ NX, XX, GET, KEEPTTL, ...expiration }) {
   };
 }
 
-async function scanNode(client, match) {
-  const found = [];
-  for await (const keys of client.scanIterator({ MATCH: match, COUNT: 1000 })) found.push(...keys);
-  return found;
+async function scanNode(client, pattern) {
+  const foundKeys = [];
+  for await (const keys of client.scanIterator({ MATCH: pattern, COUNT: 1000 })) foundKeys.push(...keys);
+  return foundKeys;
 }
 
 run(workload(open, isCluster));

@@ -6,7 +6,7 @@
 // case, with the fields `client`, `case`, `ok`, `detail` and `ms`. A case fails by throwing. Each case has
 // its own deadline, and opens its own connections.
 
-const CASE_MS = 100_000;
+const CASE_TIMEOUT_MS = 100_000;
 const DETAIL_CHARS_MAX = 500;
 
 /**
@@ -14,19 +14,20 @@ const DETAIL_CHARS_MAX = 500;
  * `Job` in harness/runner.py explains the fields.
  */
 function parseArguments(argv) {
-  const job = { many: 10_000, flush: false };
+  const job = { itemCount: 10_000, mayFlush: false };
   for (let i = 0; i < argv.length; i += 1) {
-    const name = argv[i].slice(2);
-    if (name === 'flush') job.flush = true;
+    // For example, `--item-count` becomes `itemCount`.
+    const name = argv[i].slice(2).replace(/-(.)/g, (_, letter) => letter.toUpperCase());
+    if (name === 'mayFlush') job.mayFlush = true;
     else job[name] = argv[(i += 1)];
   }
-  job.many = Number(job.many);
+  job.itemCount = Number(job.itemCount);
   job.nodes = job.nodes.split(',');
   job.cases = job.cases.split(',');
   // `job.key` gives all keys of a case the same hash tag, so that cluster clients accept them in one command.
   // `job.untaggedKey` adds no hash tag, so its keys are spread over many slots.
-  job.key = (name, rest = '') => `{${job.prefix}:${name}}:${rest}`;
-  job.untaggedKey = (name, rest = '') => `${job.prefix}:${name}:${rest}`;
+  job.key = (caseName, suffix = '') => `{${job.prefix}:${caseName}}:${suffix}`;
+  job.untaggedKey = (caseName, suffix = '') => `${job.prefix}:${caseName}:${suffix}`;
   return job;
 }
 
@@ -36,26 +37,26 @@ function parseArguments(argv) {
 async function run(cases) {
   const job = parseArguments(process.argv.slice(2));
   for (const name of job.cases) {
-    const started = Date.now();
+    const startMs = Date.now();
     let detail = '';
     let timer;
     const deadline = new Promise((_, reject) => {
-      timer = setTimeout(() => reject(new Error(`the case took more than ${CASE_MS} ms`)), CASE_MS);
+      timer = setTimeout(() => reject(new Error(`the case took more than ${CASE_TIMEOUT_MS} ms`)), CASE_TIMEOUT_MS);
     });
     try {
       await Promise.race([cases[name](job), deadline]);
     } catch (error) {
-      detail = describe(error);
+      detail = formatError(error);
     }
     clearTimeout(timer);
-    const line = { client: job.client, case: name, ok: detail === '', detail, ms: Date.now() - started };
+    const line = { client: job.client, case: name, ok: detail === '', detail, ms: Date.now() - startMs };
     await new Promise((resolve) => process.stdout.write(`${JSON.stringify(line)}\n`, resolve));
   }
   process.exit(0);
 }
 
 /** Formats an error as one line, including the location in workload.js that threw it. */
-function describe(error) {
+function formatError(error) {
   const stack = (error && error.stack) || '';
   const frame = stack.split('\n').find((line) => line.includes('workload.js')) || '';
   return `${error && error.name}: ${error && error.message} ${frame.trim()}`.slice(0, DETAIL_CHARS_MAX);
@@ -63,13 +64,13 @@ function describe(error) {
 
 /** Throws unless `actual` and `expected` have the same JSON form. Buffers are compared byte for byte. */
 function equal(actual, expected, label = 'reply') {
-  const same = Buffer.isBuffer(expected)
+  const isEqual = Buffer.isBuffer(expected)
     ? Buffer.isBuffer(actual) && actual.equals(expected)
     : JSON.stringify(actual) === JSON.stringify(expected);
-  if (!same) throw new Error(`${label}: expected ${abbreviate(expected)}, got ${abbreviate(actual)}`);
+  if (!isEqual) throw new Error(`${label}: expected ${abbreviate(expected)}, got ${abbreviate(actual)}`);
 }
 
-/** Fails unless `low <= actual <= high`. */
+/** Throws unless `low <= actual <= high`. */
 function between(actual, low, high, label = 'reply') {
   if (!(actual >= low && actual <= high)) throw new Error(`${label}: expected ${low}..${high}, got ${abbreviate(actual)}`);
 }
@@ -85,10 +86,10 @@ function sleep(ms) {
 }
 
 /**
- * Returns the result of `request`. If it fails, retries it for up to five seconds, so that the client can
- * reconnect.
+ * Calls `request` and returns its result. A call that fails is retried for up to five seconds, so that the
+ * client has time to reconnect.
  */
-async function eventually(request) {
+async function withRetries(request) {
   const deadline = Date.now() + 5_000;
   for (;;) {
     try {
@@ -100,4 +101,4 @@ async function eventually(request) {
   }
 }
 
-module.exports = { run, equal, between, sleep, eventually };
+module.exports = { run, equal, between, sleep, withRetries };

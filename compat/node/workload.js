@@ -6,27 +6,27 @@
 //   GET(…), MSET(…), …                   call the library's own method for that command
 //   setWith(key, value, options)         SET with options such as { EX: 10, NX: true }
 //   getexWith(key, options)              GETEX with options in the same format
-//   getBuffer(key)                       GET, which returns the value as a Buffer
+//   getBuffer(key)                       GET; returns the value as a Buffer
 //   zadd(key, { member: score })         ZADD
 //   zunionstore(key, { source: weight }) ZUNIONSTORE with weights
 //   lpopMany(key, count)                 LPOP with a count
 //   membersWithScores(key)               returns a sorted set as [[member, score], …]
-//   popMin(key)                          ZPOPMIN, which returns [member, score]
+//   popMin(key)                          ZPOPMIN; returns [member, score]
 //   hscanPage(key)                       returns the first page of HSCAN as [[field, value], …]
 //   sscanPage(key)                       returns the members on the first page of SSCAN
 //   call(key, ...args)                   sends any command; a cluster client routes it by `key`
 //   pipeline(commands)                   returns the replies in order, with errors as Error values
-//   scan(match)                          returns every key that matches the pattern
+//   scan(pattern)                        returns every key that matches the pattern
 //   listen(channel, pattern, onMessage)  subscribes to the channel and to the pattern, and returns a function
 //                                        that unsubscribes
-//   callEntry(args)                      sends any command to the entry node (`job.entry`)
+//   callEntryNode(args)                  sends any command to the entry node (`job.entry`)
 //   nodes()                              returns a client for each node that a cluster client has found
 //   close()                              disconnects
 //
 // The entry node is the node to which the client first connected. The uppercase methods take a list of keys
 // as an array, and the key-value pairs of MSET as an object.
 
-const { equal, between, sleep, eventually } = require('./runner.js');
+const { equal, between, sleep, withRetries } = require('./runner.js');
 
 /**
  * Returns the cases by name. `open` creates an adapter, and `isCluster(job)` returns whether the job tests a
@@ -46,12 +46,12 @@ function workload(open, isCluster) {
     set, strings, collections, binary, empty, unicode, pipeline, expiry, counters,
     '1mib': (client, job) => bigValue(client, job.key('1mib'), 1 << 20),
     '64mib': (client, job) => bigValue(client, job.key('64mib'), 64 << 20),
-    'mget-mset': (client, job) => mget(client, job, isCluster(job) ? job.key : job.untaggedKey),
+    'mget-mset': (client, job) => mgetMset(client, job, isCluster(job) ? job.key : job.untaggedKey),
     'del-exists': (client, job) => delExists(client, job, isCluster(job) ? job.key : job.untaggedKey),
     scan: (client, job) => scan(client, job, isCluster(job)),
-    errors, unknown, reconnect, rebalancing,
+    errors, unknown: unknownCommands, reconnect, rebalancing,
     databases: (client, job) => databases(client, job, open),
-    nodes: (client, job) => nodes(job, open),
+    nodes: (client, job) => readThroughEveryNode(job, open),
     pubsub: (client, job) => pubsub(job, open),
   };
   return Object.fromEntries(Object.entries(cases).map(([name, body]) => [name, withClient(body)]));
@@ -62,15 +62,15 @@ async function pubsub(job, open) {
   const clients = await Promise.all(job.nodes.map((address) => open(job, address, 0)));
   const received = clients.map(() => []);
   const [channel, pattern] = [job.key('pubsub', 'news'), job.key('pubsub', 'n*')];
-  const unsubscribers = await Promise.all(clients.map((each, i) => each.listen(channel, pattern, (text) => received[i].push(text))));
+  const unsubscribers = await Promise.all(clients.map((client, i) => client.listen(channel, pattern, (text) => received[i].push(text))));
   const texts = clients.map((_, i) => `from ${i}`);
   for (const [i, publisher] of clients.entries()) {
-    equal(await publisher.PUBLISH(channel, texts[i]), 2 * clients.length, 'number of receivers');
+    equal(await publisher.PUBLISH(channel, texts[i]), 2 * clients.length, 'number of receivers (two subscriptions per client)');
     for (let polls = 0; polls < 1000 && received.some((messages) => messages.length < 2 * (i + 1)); polls += 1) await sleep(10);
   }
   for (const messages of received) equal(messages, texts.flatMap((text) => [text, text]));
   for (const unsubscribe of unsubscribers) unsubscribe();
-  for (const each of clients) await each.close();
+  for (const client of clients) await client.close();
 }
 
 /** Fails unless the promise is rejected with a message that begins with `text`. */
@@ -79,17 +79,17 @@ async function expectError(promise, text) {
   try {
     reply = await promise;
   } catch (error) {
-    if (!error.message.startsWith(text)) throw new Error(`expected an error ${text}, got ${error.message}`);
+    if (!error.message.startsWith(text)) throw new Error(`expected the error "${text}", got ${error.message}`);
     return;
   }
-  throw new Error(`expected an error ${text}, got ${JSON.stringify(reply)}`);
+  throw new Error(`expected the error "${text}", got ${JSON.stringify(reply)}`);
 }
 
 async function connect(client, job, isCluster) {
   if (isCluster) {
-    const found = await client.nodes();
-    equal(found.length, 3, 'nodes that the cluster client found');
-    for (const node of found) equal(await node.ping(), 'PONG');
+    const nodeClients = await client.nodes();
+    equal(nodeClients.length, 3, 'nodes that the cluster client found');
+    for (const node of nodeClients) equal(await node.ping(), 'PONG');
     return;
   }
   equal(await client.PING(), 'PONG');
@@ -102,7 +102,7 @@ async function connect(client, job, isCluster) {
 
 async function set(client, job) {
   const key = job.key('set', 'k');
-  const at = Math.floor(Date.now() / 1000) + 200;
+  const expirySeconds = Math.floor(Date.now() / 1000) + 200;
   equal(await client.SET(key, '1'), 'OK');
   equal(await client.GET(key), '1');
   equal(await client.TTL(key), -1);
@@ -110,12 +110,12 @@ async function set(client, job) {
   between(await client.TTL(key), 98, 100, 'TTL after EX 100');
   equal(await client.setWith(key, '3', { PX: 100_000 }), 'OK');
   between(await client.PTTL(key), 98_000, 100_000, 'PTTL after PX 100000');
-  equal(await client.setWith(key, '4', { EXAT: at }), 'OK');
-  equal(await client.EXPIRETIME(key), at);
-  equal(await client.setWith(key, '5', { PXAT: at * 1000 + 7 }), 'OK');
-  equal(await client.PEXPIRETIME(key), at * 1000 + 7);
+  equal(await client.setWith(key, '4', { EXAT: expirySeconds }), 'OK');
+  equal(await client.EXPIRETIME(key), expirySeconds);
+  equal(await client.setWith(key, '5', { PXAT: expirySeconds * 1000 + 7 }), 'OK');
+  equal(await client.PEXPIRETIME(key), expirySeconds * 1000 + 7);
   equal(await client.setWith(key, '6', { KEEPTTL: true }), 'OK');
-  equal(await client.PEXPIRETIME(key), at * 1000 + 7, 'PEXPIRETIME after KEEPTTL');
+  equal(await client.PEXPIRETIME(key), expirySeconds * 1000 + 7, 'PEXPIRETIME after KEEPTTL');
   equal(await client.setWith(key, '7', { NX: true }), null, 'SET NX of an existing key');
   equal(await client.setWith(key, '8', { XX: true }), 'OK');
   equal(await client.TTL(key), -1, 'TTL after a plain SET');
@@ -133,7 +133,7 @@ async function set(client, job) {
 }
 
 async function strings(client, job) {
-  const [key, other] = [job.key('strings', 'k'), job.key('strings', 'other')];
+  const [key, otherKey] = [job.key('strings', 'k'), job.key('strings', 'other')];
   equal(Number(await client.SETNX(key, 'Hello')), 1);
   equal(Number(await client.SETNX(key, 'no')), 0);
   equal(await client.APPEND(key, ' World'), 11);
@@ -150,26 +150,26 @@ async function strings(client, job) {
   equal(await client.SETBIT(key, 7, 1), 0);
   equal(await client.GETBIT(key, 7), 1);
   equal(await client.BITCOUNT(key), 4);
-  equal(await client.RENAME(key, other), 'OK');
-  equal(Number(await client.COPY(other, key)), 1);
-  equal(Number(await client.RENAMENX(key, other)), 0);
+  equal(await client.RENAME(key, otherKey), 'OK');
+  equal(Number(await client.COPY(otherKey, key)), 1);
+  equal(Number(await client.RENAMENX(key, otherKey)), 0);
   equal(await client.GETDEL(key), 'q');
   equal(await client.GETDEL(key), null);
-  equal(await client.DEL(other), 1);
+  equal(await client.DEL(otherKey), 1);
 }
 
 async function collections(client, job) {
-  const names = ['hash', 'set', 'zset', 'list'];
-  const keys = names.map((name) => job.key('collections', name));
-  const others = keys.map((key) => `${key}:other`);
-  for (const [i, fill] of [hashes, sets, sortedSets, lists].entries()) await fill(client, keys[i], others[i]);
-  for (const [i, key] of keys.entries()) equal(await client.TYPE(key), names[i], 'TYPE');
+  const typeNames = ['hash', 'set', 'zset', 'list'];
+  const keys = typeNames.map((typeName) => job.key('collections', typeName));
+  const otherKeys = keys.map((key) => `${key}:other`);
+  for (const [i, testType] of [hashes, sets, sortedSets, lists].entries()) await testType(client, keys[i], otherKeys[i]);
+  for (const [i, key] of keys.entries()) equal(await client.TYPE(key), typeNames[i], 'TYPE');
   equal(await client.EXPIRE(keys[0], 100), 1);
   between(await client.TTL(keys[0]), 98, 100, 'TTL of a hash');
   await expectError(client.GET(keys[0]), 'WRONGTYPE Operation against a key');
   equal(await client.RPOP(keys[3]), 'e', 'the last element');
   equal(await client.EXISTS(keys[3]), 0, 'EXISTS of an emptied list');
-  equal(await client.DEL([...keys, ...others]), 6);
+  equal(await client.DEL([...keys, ...otherKeys]), 6);
 }
 
 async function hashes(client, key) {
@@ -185,21 +185,21 @@ async function hashes(client, key) {
   equal((await client.hscanPage(key)).sort(), [['b', '42'], ['c', 'three']]);
 }
 
-async function sets(client, key, other) {
+async function sets(client, key, otherKey) {
   equal(await client.SADD(key, ['a', 'b', 'c']), 3);
   equal(await client.SADD(key, 'c'), 0);
   equal((await client.SMEMBERS(key)).sort(), ['a', 'b', 'c']);
   equal(await client.SISMEMBER(key, 'a'), 1);
   equal(await client.SISMEMBER(key, 'x'), 0);
   equal(await client.SREM(key, ['a', 'none']), 1);
-  equal(await client.SADD(other, ['c', 'd']), 2);
-  equal(await client.SINTER([key, other]), ['c']);
+  equal(await client.SADD(otherKey, ['c', 'd']), 2);
+  equal(await client.SINTER([key, otherKey]), ['c']);
   equal((await client.sscanPage(key)).sort(), ['b', 'c']);
   equal(['b', 'c'].includes(await client.SPOP(key)), true, 'SPOP');
   equal(await client.SCARD(key), 1);
 }
 
-async function sortedSets(client, key, other) {
+async function sortedSets(client, key, otherKey) {
   equal(await client.zadd(key, { a: 1, b: 2, c: 3.5 }), 3);
   equal(await client.membersWithScores(key), [['a', 1], ['b', 2], ['c', 3.5]]);
   equal(await client.ZRANGEBYSCORE(key, '(1', '+inf'), ['b', 'c']);
@@ -208,14 +208,14 @@ async function sortedSets(client, key, other) {
   equal(await client.ZSCORE(key, 'none'), null);
   equal(await client.ZRANK(key, 'c'), 2);
   equal(await client.ZRANK(key, 'none'), null);
-  equal(await client.zadd(other, { a: 10 }), 1);
-  equal(await client.zunionstore(other, { [key]: 2, [other]: 1 }), 3);
-  equal(Number(await client.ZSCORE(other, 'a')), 13);
+  equal(await client.zadd(otherKey, { a: 10 }), 1);
+  equal(await client.zunionstore(otherKey, { [key]: 2, [otherKey]: 1 }), 3);
+  equal(Number(await client.ZSCORE(otherKey, 'a')), 13);
   equal(await client.popMin(key), ['a', 1.5]);
   equal(await client.ZCARD(key), 2);
 }
 
-async function lists(client, key, other) {
+async function lists(client, key, otherKey) {
   equal(await client.RPUSH(key, ['b', 'c', 'd']), 3);
   equal(await client.LPUSH(key, 'a'), 4);
   equal(await client.LRANGE(key, 0, -1), ['a', 'b', 'c', 'd']);
@@ -226,7 +226,7 @@ async function lists(client, key, other) {
   equal(await client.RPUSH(key, ['e', 'f']), 4);
   equal(await client.RPOP(key), 'f');
   equal(await client.LTRIM(key, 1, -1), 'OK');
-  equal(await client.LMOVE(key, other, 'LEFT', 'RIGHT'), 'd');
+  equal(await client.LMOVE(key, otherKey, 'LEFT', 'RIGHT'), 'd');
   equal(await client.LLEN(key), 1);
 }
 
@@ -260,9 +260,11 @@ async function unicode(client, job) {
 }
 
 async function bigValue(client, key, size) {
+  // The bytes repeat with a period of 65,537, which is not a multiple of any usual buffer size. The test
+  // therefore notices if a chunk of the value ends up at the wrong offset.
   const value = Buffer.alloc(size);
   for (let i = 0; i < 65_537; i += 1) value[i] = (i * 7 + (i >> 8) * 13) & 0xff;
-  for (let done = 65_537; done < size; done *= 2) value.copy(value, done, 0, Math.min(done, size - done));
+  for (let filled = 65_537; filled < size; filled *= 2) value.copy(value, filled, 0, Math.min(filled, size - filled));
   equal(await client.SET(key, value), 'OK');
   equal(await client.getBuffer(key), value, 'the value read back');
   equal(await client.STRLEN(key), size);
@@ -270,21 +272,21 @@ async function bigValue(client, key, size) {
 }
 
 async function pipeline(client, job) {
-  const half = job.many / 2;
+  const keyCount = job.itemCount / 2;
   const commands = [];
-  for (let i = 0; i < half; i += 1) {
+  for (let i = 0; i < keyCount; i += 1) {
     const key = job.untaggedKey('pipeline', i);
     commands.push(['SET', key, String(i)], ['GET', key]);
   }
   const replies = await client.pipeline(commands);
-  equal(replies.length, half * 2, 'number of replies');
+  equal(replies.length, keyCount * 2, 'number of replies');
   replies.forEach((reply, i) => equal(reply, i % 2 === 0 ? 'OK' : String((i - 1) / 2), `reply ${i}`));
   const key = job.key('pipeline', 'mixed');
-  const mixed = await client.pipeline([['SET', key, 'text'], ['INCR', key], ['GET', key], ['DEL', key]]);
-  equal(mixed[1] instanceof Error, true, 'the reply to INCR of a non-number is an error');
-  equal([mixed[0], mixed[2], mixed[3]], ['OK', 'text', 1]);
-  const deleted = await client.pipeline(Array.from({ length: half }, (_, i) => ['DEL', job.untaggedKey('pipeline', i)]));
-  equal(deleted.reduce((sum, n) => sum + n, 0), half, 'number of deleted keys');
+  const mixedReplies = await client.pipeline([['SET', key, 'text'], ['INCR', key], ['GET', key], ['DEL', key]]);
+  equal(mixedReplies[1] instanceof Error, true, 'the reply to INCR of a non-number is an error');
+  equal([mixedReplies[0], mixedReplies[2], mixedReplies[3]], ['OK', 'text', 1]);
+  const delReplies = await client.pipeline(Array.from({ length: keyCount }, (_, i) => ['DEL', job.untaggedKey('pipeline', i)]));
+  equal(delReplies.reduce((sum, n) => sum + n, 0), keyCount, 'number of deleted keys');
 }
 
 async function expiry(client, job) {
@@ -292,7 +294,7 @@ async function expiry(client, job) {
   equal(await client.setWith(key, 'v', { PX: 300 }), 'OK');
   const deadline = Date.now() + 3_000;
   while ((await client.GET(key)) !== null) {
-    between(Date.now(), 0, deadline, 'the time at which the key still existed');
+    between(Date.now(), 0, deadline, 'the key has not expired in time; current time in ms');
     await sleep(20);
   }
   equal(await client.TTL(key), -2);
@@ -303,11 +305,11 @@ async function expiry(client, job) {
   equal(await client.EXPIRE(key, 50, 'GT'), 0);
   equal(await client.PEXPIRE(key, 50_000, 'LT'), 1);
   between(await client.PTTL(key), 48_000, 50_000, 'PTTL after PEXPIRE LT');
-  const at = Math.floor(Date.now() / 1000) + 500;
-  equal(await client.EXPIREAT(key, at), 1);
-  equal(await client.EXPIRETIME(key), at);
-  equal(await client.PEXPIREAT(key, at * 1000 + 5), 1);
-  equal(await client.PEXPIRETIME(key), at * 1000 + 5);
+  const expirySeconds = Math.floor(Date.now() / 1000) + 500;
+  equal(await client.EXPIREAT(key, expirySeconds), 1);
+  equal(await client.EXPIRETIME(key), expirySeconds);
+  equal(await client.PEXPIREAT(key, expirySeconds * 1000 + 5), 1);
+  equal(await client.PEXPIRETIME(key), expirySeconds * 1000 + 5);
   equal(await client.PERSIST(key), 1);
   equal(await client.TTL(key), -1);
   equal(await client.EXPIRE(key, -1), 1);
@@ -320,12 +322,12 @@ async function expiry(client, job) {
  */
 async function rebalancing(client, job) {
   let rounds = 0;
-  while ((await eventually(() => client.GET('rebalancing:done'))) === null) {
+  while ((await withRetries(() => client.GET('rebalancing:done'))) === null) {
     rounds += 1;
     for (let i = 0; i < 20; i += 1) {
       const key = job.untaggedKey('rebalancing', i);
-      await eventually(() => client.SET(key, String(rounds)));
-      equal(await eventually(() => client.GET(key)), String(rounds), key);
+      await withRetries(() => client.SET(key, String(rounds)));
+      equal(await withRetries(() => client.GET(key)), String(rounds), key);
     }
   }
   between(rounds, 10, Infinity, 'number of times that all keys were written');
@@ -346,7 +348,7 @@ async function counters(client, job) {
   equal(await client.DEL(key), 1);
 }
 
-async function mget(client, job, makeKey) {
+async function mgetMset(client, job, makeKey) {
   const keys = Array.from({ length: 100 }, (_, i) => makeKey('mget', i));
   equal(await client.MSET(Object.fromEntries(keys.map((key, i) => [key, `v${i}`]))), 'OK');
   equal(await client.MGET(keys), keys.map((_, i) => `v${i}`));
@@ -357,28 +359,28 @@ async function mget(client, job, makeKey) {
 }
 
 async function delExists(client, job, makeKey) {
-  const [first, second, third, none] = ['a', 'b', 'c', 'none'].map((each) => makeKey('del', each));
+  const [first, second, third, missingKey] = ['a', 'b', 'c', 'none'].map((name) => makeKey('del', name));
   equal(await client.MSET({ [first]: '1', [second]: '2', [third]: '3' }), 'OK');
-  equal(await client.EXISTS([first, second, third, none]), 3);
+  equal(await client.EXISTS([first, second, third, missingKey]), 3);
   equal(await client.EXISTS([first, first]), 2, 'EXISTS of one key twice');
-  equal(await client.TOUCH([first, second, none]), 2);
-  equal(await client.DEL([first, none]), 1);
+  equal(await client.TOUCH([first, second, missingKey]), 2);
+  equal(await client.DEL([first, missingKey]), 1);
   equal(await client.DEL([second, second]), 1, 'DEL of one key twice');
   equal(await client.UNLINK([third]), 1);
   equal(await client.EXISTS([first, second, third]), 0);
 }
 
 async function scan(client, job, isCluster) {
-  const expected = new Set(Array.from({ length: job.many }, (_, i) => job.untaggedKey('scan', i)));
+  const expected = new Set(Array.from({ length: job.itemCount }, (_, i) => job.untaggedKey('scan', i)));
   await client.pipeline([...expected].map((key) => ['SET', key, 'v']));
-  const found = await client.scan(job.untaggedKey('scan', '*'));
-  equal(new Set(found).size, expected.size, 'distinct keys found');
-  equal(found.every((key) => expected.has(key)), true, 'all keys match the pattern');
+  const foundKeys = await client.scan(job.untaggedKey('scan', '*'));
+  equal(new Set(foundKeys).size, expected.size, 'distinct keys found');
+  equal(foundKeys.every((key) => expected.has(key)), true, 'all keys match the pattern');
   // A cluster client sees duplicates, because it scans every node, and every Gyre node returns the keys of
   // the whole cluster.
-  if (!isCluster) equal(found.length, expected.size, 'keys found, including duplicates');
-  const unlinked = await client.pipeline([...expected].map((key) => ['UNLINK', key]));
-  equal(unlinked.reduce((sum, n) => sum + n, 0), expected.size, 'number of unlinked keys');
+  if (!isCluster) equal(foundKeys.length, expected.size, 'keys found, including duplicates');
+  const unlinkReplies = await client.pipeline([...expected].map((key) => ['UNLINK', key]));
+  equal(unlinkReplies.reduce((sum, n) => sum + n, 0), expected.size, 'number of unlinked keys');
 }
 
 async function errors(client, job) {
@@ -395,21 +397,21 @@ async function errors(client, job) {
   equal(await client.DEL(key), 1);
 }
 
-async function unknown(client) {
-  const before = await client.callEntry(['CLIENT', 'ID']);
-  await expectError(client.callEntry(['FOO.BAR', 'x']), "ERR unknown command 'FOO.BAR'");
-  await expectError(client.callEntry(['CLIENT', 'NOSUCH']), "ERR unknown subcommand 'NOSUCH'");
-  equal(await client.callEntry(['CLIENT', 'ID']), before, 'CLIENT ID after unknown commands');
+async function unknownCommands(client) {
+  const clientIdBefore = await client.callEntryNode(['CLIENT', 'ID']);
+  await expectError(client.callEntryNode(['FOO.BAR', 'x']), "ERR unknown command 'FOO.BAR'");
+  await expectError(client.callEntryNode(['CLIENT', 'NOSUCH']), "ERR unknown subcommand 'NOSUCH'");
+  equal(await client.callEntryNode(['CLIENT', 'ID']), clientIdBefore, 'CLIENT ID after unknown commands');
 }
 
 async function reconnect(client, job) {
   const key = job.key('reconnect');
   equal(await client.SET(key, 'v'), 'OK');
-  const before = await client.callEntry(['CLIENT', 'ID']);
-  equal(await client.callEntry(['CLIENT', 'KILL', 'ID', String(before), 'SKIPME', 'no']), 1, 'CLIENT KILL');
-  const after = await eventually(() => client.callEntry(['CLIENT', 'ID']));
-  equal(after !== before, true, 'a new connection');
-  equal(await eventually(() => client.GET(key)), 'v');
+  const clientIdBefore = await client.callEntryNode(['CLIENT', 'ID']);
+  equal(await client.callEntryNode(['CLIENT', 'KILL', 'ID', String(clientIdBefore), 'SKIPME', 'no']), 1, 'CLIENT KILL');
+  const clientIdAfter = await withRetries(() => client.callEntryNode(['CLIENT', 'ID']));
+  equal(clientIdAfter !== clientIdBefore, true, 'the client ID has changed');
+  equal(await withRetries(() => client.GET(key)), 'v');
   equal(await client.DEL(key), 1);
 }
 
@@ -421,18 +423,18 @@ async function databases(db0, job, open) {
     equal(await db9.GET(key), null);
     equal(await db9.SET(key, '9'), 'OK');
     equal(await db0.GET(key), '0');
-    if (job.flush) {
+    if (job.mayFlush) {
       equal(await db9.FLUSHDB(), 'OK');
       equal(await db9.DBSIZE(), 0, 'DBSIZE after FLUSHDB');
     }
-    equal(await db9.DEL(key), job.flush ? 0 : 1);
+    equal(await db9.DEL(key), job.mayFlush ? 0 : 1);
     equal(await db0.DEL(key), 1);
   } finally {
     await db9.close();
   }
 }
 
-async function nodes(job, open) {
+async function readThroughEveryNode(job, open) {
   const clients = await Promise.all(job.nodes.map((address) => open(job, address, 0)));
   try {
     for (const [i, writer] of clients.entries()) {
@@ -443,7 +445,7 @@ async function nodes(job, open) {
       for (const reader of clients) equal(await reader.EXISTS(key), 0);
     }
   } finally {
-    await Promise.all(clients.map((each) => each.close()));
+    await Promise.all(clients.map((client) => client.close()));
   }
 }
 

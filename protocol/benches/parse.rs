@@ -1,4 +1,4 @@
-//! Benchmarks request parsing and reply writing against the redis-protocol crate.
+//! Benchmarks Gyre's request parsing and reply writing, and compares them with the `redis-protocol` crate.
 
 use std::hint::black_box;
 
@@ -6,7 +6,7 @@ use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_m
 use gyre_protocol::{Limits, Parsed, Parser, Resp, Writer};
 use redis_protocol::resp2;
 
-/// The number of requests in one read buffer, as a pipelining client sends them.
+/// The number of requests that a pipelining client sends at once, and that therefore share one read buffer.
 const PIPELINE_DEPTH: usize = 16;
 
 /// The pipelines to parse, each with its benchmark name. A pipeline repeats one of the requests that

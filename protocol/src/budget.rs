@@ -1,12 +1,12 @@
-//! A limit on the memory that all requests in progress hold together.
+//! A limit on the total memory used by all requests in progress.
 
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Up to this many bytes of a [`Reservation`] do not count against its budget. Small requests therefore
-/// succeed even when large ones have exhausted the budget. Small requests also never update the atomic
-/// counter that all threads share.
+/// The number of bytes that each [`Reservation`] may hold for free. Only bytes beyond this number count
+/// against the budget. Small requests therefore succeed even when large ones have exhausted the budget. Small
+/// requests also never update the atomic counter that all threads share.
 pub const UNCOUNTED_BYTES: usize = 64 << 10;
 
 /// A memory limit that is shared by [reservations](Reservation) on all threads.
@@ -94,8 +94,8 @@ fn counted_bytes(bytes: usize) -> usize {
     bytes.saturating_sub(UNCOUNTED_BYTES)
 }
 
-/// The error when a [`MemoryBudget`] has too few bytes left for a request. The request may succeed once other
-/// requests have ended and returned their memory.
+/// The error that is returned if a [`MemoryBudget`] has too few bytes left for a request. The request may
+/// succeed once other requests have ended and released their memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BudgetExhausted;
 

@@ -29,11 +29,11 @@ pub fn format(value: f64) -> String {
     format!("{sign}{}", layout(&digits, exponent.parse().unwrap_or(0)))
 }
 
-/// Writes a number in plain or scientific notation, given its significant `digits`. The first digit has the
-/// place value 10^`exponent`.
+/// Formats a number in plain or scientific notation, given its significant `digits`. The first digit has the
+/// place value 10^`exponent`. The thresholds that select the notation are those of Redis's `fpconv_dtoa`.
 fn layout(digits: &str, exponent: i32) -> String {
     let count = i32::try_from(digits.len()).unwrap_or(i32::MAX);
-    // The number is digits · 10^shift.
+    // The number equals `digits`, read as an integer, times 10^`last_digit_exponent`.
     let shift = exponent - (count - 1);
     if shift >= 0 && exponent.abs() < count + 7 {
         let zeros = usize::try_from(shift).unwrap_or(0);

@@ -1,8 +1,8 @@
 //! Detects HTTP among inline commands, to prevent cross-protocol scripting attacks from web browsers.
 //!
-//! A web page can send any body to any address, including localhost, and the body's lines would parse as
-//! commands. The node must therefore recognize HTTP by its request line or headers, and close the connection
-//! before it parses the body.
+//! A web page can send an HTTP request with any body to any address, including localhost, and the lines of
+//! that body would parse as commands. The node must therefore recognize HTTP by the request line or the
+//! headers, and close the connection before the body is parsed.
 
 use crate::request::Args;
 

@@ -1,4 +1,4 @@
-//! Inline commands: one line of text, split as Redis's `sdssplitargs` splits it.
+//! Splits an inline command, which is one line of text, into arguments, like Redis's `sdssplitargs`.
 
 use crate::request::Span;
 
@@ -24,7 +24,7 @@ pub(crate) fn split(line: &[u8], bytes: &mut Vec<u8>, spans: &mut Vec<Span>) -> 
     }
 }
 
-/// Appends the first argument of `rest` to `bytes`, and returns the remaining input.
+/// Appends the first argument of `input` to `bytes`, and returns the remaining input.
 fn take_argument<'a>(mut rest: &'a [u8], bytes: &mut Vec<u8>) -> Option<&'a [u8]> {
     while let Some((first, after)) = rest.split_first() {
         match first {
@@ -38,7 +38,8 @@ fn take_argument<'a>(mut rest: &'a [u8], bytes: &mut Vec<u8>) -> Option<&'a [u8]
     Some(rest)
 }
 
-/// Unquotes the text after an opening `"`, and returns the input after the closing one.
+/// Decodes the text that follows an opening `"`, and appends it to `bytes`. Returns the input after the
+/// closing quote, or `None` if there is no closing quote.
 fn double_quoted<'a>(mut rest: &'a [u8], bytes: &mut Vec<u8>) -> Option<&'a [u8]> {
     loop {
         rest = match rest {
@@ -60,7 +61,8 @@ fn double_quoted<'a>(mut rest: &'a [u8], bytes: &mut Vec<u8>) -> Option<&'a [u8]
     }
 }
 
-/// Unquotes the text after an opening `'`, and returns the input after the closing one.
+/// Decodes the text that follows an opening `'`, and appends it to `bytes`. Returns the input after the
+/// closing quote, or `None` if there is no closing quote.
 fn single_quoted<'a>(mut rest: &'a [u8], bytes: &mut Vec<u8>) -> Option<&'a [u8]> {
     loop {
         rest = match rest {
@@ -78,7 +80,8 @@ fn single_quoted<'a>(mut rest: &'a [u8], bytes: &mut Vec<u8>) -> Option<&'a [u8]
     }
 }
 
-/// Checks that a closing quote is followed by a space or the end of the line.
+/// Checks the `input` that follows a closing quote. Returns it if it is empty or starts with whitespace, and
+/// otherwise returns `None`.
 fn check_after_quote(rest: &[u8]) -> Option<&[u8]> {
     rest.first().is_none_or(|byte| is_space(*byte)).then_some(rest)
 }
@@ -145,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quote_may_open_inside_an_argument_but_must_close_at_its_end() {
+    fn a_quote_may_open_inside_an_argument_but_must_close_at_the_end_of_the_argument() {
         assert_eq!(split_args(br#"a"b c""#).unwrap(), [b"ab c"]);
         for line in [&br#""open"#[..], b"'open", br#""a"b"#, b"'a'b", br#""a\"#, br#"a "b"#] {
             assert_eq!(split_args(line), None, "{}", line.escape_ascii());

@@ -6,8 +6,8 @@
 //! ```
 //!
 //! The parser resumes where it stopped, so a request that arrives in many pieces is scanned only once. It
-//! reads only counts and lengths, and the arguments stay in the read buffer. As in Redis, the CRLF after an
-//! argument is skipped without validation.
+//! examines only the counts and lengths of an array, and leaves the arguments in the read buffer. As in
+//! Redis, the CRLF after an argument is skipped without validation.
 //!
 //! The result depends only on the bytes, never on how they were split into reads.
 
@@ -16,8 +16,8 @@ use crate::http::is_http_line;
 use crate::inline;
 use crate::request::{Args, Span};
 
-/// Between requests, the parser keeps capacity for this many [`Span`]s (argument positions). If a request
-/// needed more, the excess is freed.
+/// Between requests, the parser keeps capacity for at most this many [`Span`]s (argument positions). If a
+/// request needed more, the excess is freed.
 const RETAINED_SPANS_MAX: usize = 1024;
 
 /// Between requests, the parser keeps at most this many bytes of capacity in the buffer that holds the
@@ -76,7 +76,7 @@ pub enum Parsed {
         /// Bytes to drop from the front of the buffer.
         consumed: usize,
     },
-    /// The request is incomplete. Call again with the same bytes and more appended.
+    /// The request is incomplete. Append more input to the buffer, and call [`Parser::parse`] again.
     Incomplete {
         /// A lower bound on the number of missing bytes: the size of the rest of the current argument if its
         /// length is known, and otherwise 1.
@@ -84,8 +84,8 @@ pub enum Parsed {
     },
 }
 
-/// The parser's position within a request. `searched` is the offset in the buffer up to which the parser has
-/// already looked for the end of the current line.
+/// The parser's position within a request. `searched_up_to` is the offset in the buffer up to which the
+/// parser has already looked for the end of the current line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     /// Before the first byte.
@@ -100,7 +100,7 @@ enum Stage {
     Bulk { length: usize },
 }
 
-/// A resumable request parser: one for each connection.
+/// A resumable request parser. Each connection has its own.
 #[derive(Debug)]
 pub struct Parser {
     stage: Stage,
@@ -108,8 +108,8 @@ pub struct Parser {
     offset: usize,
     /// The number of arguments still to come.
     remaining: usize,
-    /// The byte ranges of the arguments parsed so far: within `inline` for an inline command, and otherwise
-    /// within the read buffer.
+    /// The byte ranges of the arguments parsed so far: within `inline_command` for an inline command, and
+    /// otherwise within the read buffer.
     spans: Vec<Span>,
     /// The arguments of an inline command, with their quotes removed and their escapes decoded. Empty if the
     /// request is a RESP array.
@@ -138,8 +138,8 @@ impl Parser {
 
     /// Parses the request at the start of `buffer`.
     ///
-    /// Until the request is complete, every call must pass the same bytes with more appended. After
-    /// [`Parsed::Request`] or [`Parsed::Empty`], the caller drops the consumed bytes.
+    /// Until the request is complete, each call must pass the bytes of the previous call, followed by any new
+    /// input. After [`Parsed::Request`] or [`Parsed::Empty`], the caller drops the consumed bytes.
     ///
     /// # Errors
     /// After a [`ProtocolError`] the rest of the stream is unparsable, and the caller must close the
@@ -164,7 +164,7 @@ impl Parser {
         Args::new(if self.is_inline { &self.inline } else { buffer }, &self.spans)
     }
 
-    /// Bytes of heap that the parser holds between requests.
+    /// The heap memory that the parser's buffers use, in bytes.
     pub fn memory_bytes(&self) -> usize {
         self.spans.capacity() * size_of::<Span>() + self.inline.capacity()
     }
@@ -239,7 +239,7 @@ impl Parser {
     }
 
     /// The fast path: parses arguments of at most 999 bytes that are completely in the buffer. Returns
-    /// whether that finished the request. All other cases are left to [`Parser::arguments`].
+    /// whether the request is now complete. All other cases are left to [`Parser::parse_arguments`].
     #[inline]
     fn parse_short_arguments(&mut self, buffer: &[u8], limits: &Limits) -> bool {
         let end_max = buffer.len().min(limits.request_bytes_max);
@@ -300,7 +300,7 @@ impl Parser {
         Ok(Some(length))
     }
 
-    /// Reads an inline command whose first `searched` bytes contain no line feed.
+    /// Reads an inline command whose first `searched_up_to` bytes contain no line feed.
     fn inline(&mut self, buffer: &[u8], searched: usize, limits: &Limits) -> Result<Parsed, ProtocolError> {
         let found = buffer.get(searched..).and_then(|rest| memchr::memchr(b'\n', rest));
         let length = found.map_or(buffer.len(), |offset| searched + offset);
@@ -323,8 +323,8 @@ impl Parser {
         Ok(if self.spans.is_empty() { Parsed::Empty { consumed } } else { Parsed::Request { consumed } })
     }
 
-    /// Clears the state of the previous request. If that request has grown the parser's buffers beyond the
-    /// sizes that are kept between requests, shrinks them.
+    /// Clears the state of the previous request, and shrinks the parser's buffers to at most the sizes that
+    /// are kept between requests.
     #[inline]
     fn reset(&mut self) {
         self.stage = Stage::Start;
@@ -349,7 +349,7 @@ enum Line {
         value: i64,
         next: usize,
     },
-    /// The line is not complete yet. The buffer has no carriage return in this line before offset `searched`.
+    /// The line is not complete yet. It contains no carriage return before offset `searched_up_to`.
     Incomplete {
         searched: usize,
     },
@@ -358,7 +358,7 @@ enum Line {
 }
 
 /// Parses the `*count` or `$length` line at offset `start`. Earlier calls have already looked for the end of
-/// the line up to offset `searched`.
+/// the line up to offset `searched_up_to`.
 #[inline]
 fn line(buffer: &[u8], start: usize, searched: usize, bytes_max: usize) -> Line {
     let Some(text) = buffer.get(start..) else {
@@ -387,7 +387,8 @@ fn parse_short_length_line(text: &[u8]) -> Option<(usize, usize)> {
     }
 }
 
-/// The general case of [`line()`]: the number has several digits, or the line is incomplete or invalid.
+/// The general case of [`parse_number_line`]: the number has several digits, or the line is incomplete or
+/// invalid.
 #[cold]
 fn parse_any_line(buffer: &[u8], start: usize, searched: usize, bytes_max: usize) -> Line {
     let from = searched.max(start);
@@ -406,8 +407,8 @@ fn parse_any_line(buffer: &[u8], start: usize, searched: usize, bytes_max: usize
     }
 }
 
-/// Parses an integer in canonical form, like Redis's `string2ll`: no sign except `-`, no leading zeros, no
-/// spaces, and within 64 bits.
+/// Parses an integer in canonical form, like Redis's `string2ll`. Returns `None` if the text has a `+` sign,
+/// leading zeros or spaces, or if the number does not fit in an `i64`.
 pub fn integer(text: &[u8]) -> Option<i64> {
     let digits = text.strip_prefix(b"-").unwrap_or(text);
     match digits {

@@ -7,8 +7,8 @@ use crate::writer::{Resp, Writer};
 
 /// A RESP reply.
 ///
-/// The code that builds a reply limits its nesting depth, so a client cannot make the recursion in
-/// [`Reply::write`] overflow the stack.
+/// [`Reply::write`] is recursive. Code that builds a reply must therefore limit the reply's nesting depth, so
+/// that a client cannot cause a stack overflow.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Reply {
     /// `+OK`.
@@ -21,7 +21,7 @@ pub enum Reply {
     Integer(i64),
     /// A bulk string.
     Bulk(Vec<u8>),
-    /// The null value: a null bulk string in RESP2.
+    /// The null value, which RESP2 encodes as a null bulk string.
     Null,
     /// The null array.
     NullArray,
@@ -37,7 +37,7 @@ pub enum Reply {
     BigNumber(String),
     /// A verbatim string, with its format.
     Verbatim {
-        /// `txt` or `mkd`.
+        /// `txt` for plain text, or `mkd` for Markdown.
         format: [u8; 3],
         text: Vec<u8>,
     },
@@ -53,7 +53,7 @@ pub enum Reply {
     /// A result for each key, as in the reply to `XREAD`: an array of two-element arrays in RESP2, and a map
     /// in RESP3.
     ByKey(Vec<(Reply, Reply)>),
-    /// A preformatted decimal number, such as a coordinate: a bulk string in RESP2, and a double in RESP3.
+    /// A preformatted decimal number, such as a longitude: a bulk string in RESP2, and a double in RESP3.
     Decimal(Vec<u8>),
 }
 
@@ -72,17 +72,17 @@ impl Reply {
         Self::Simple(text.into())
     }
 
-    /// An error; `text` begins with its code.
+    /// An error reply. `text` must begin with an error code, such as `ERR`.
     pub fn error(text: impl Into<Cow<'static, str>>) -> Self {
         Self::Error(text.into())
     }
 
-    /// A count or length as an integer.
+    /// An integer reply that holds a count or a length.
     pub fn count(count: usize) -> Self {
         Self::Integer(i64::try_from(count).unwrap_or(i64::MAX))
     }
 
-    /// A verbatim string that clients display unchanged, as for `INFO`.
+    /// A verbatim string, which clients display unchanged. The reply to `INFO` is an example.
     pub fn verbatim(text: impl Into<Vec<u8>>) -> Self {
         Self::Verbatim { format: *b"txt", text: text.into() }
     }

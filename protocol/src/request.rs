@@ -79,8 +79,8 @@ impl<'a> Args<'a> {
     }
 }
 
-/// The bytes of `span`. Empty if the span is out of range, which means that the caller passed a different
-/// buffer than the one parsed.
+/// The part of `bytes` that `span` covers. The result is empty if the span is out of range, which happens
+/// only if [`crate::Parser::args`] was given a different buffer than the one that was parsed.
 #[inline]
 fn slice(bytes: &[u8], span: Span) -> &[u8] {
     bytes.get(span.start as usize..span.end as usize).unwrap_or_default()
@@ -211,7 +211,7 @@ mod tests {
     use super::OwnedArgs;
 
     #[test]
-    fn an_index_past_the_last_argument_reads_as_empty() {
+    fn an_index_past_the_last_argument_yields_an_empty_result() {
         let owned: OwnedArgs = ["GET", "k"].into_iter().collect();
         let args = owned.args();
         assert_eq!(args.get(2), None);

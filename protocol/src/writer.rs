@@ -50,8 +50,8 @@ impl<'o> Writer<'o> {
         self.out.len()
     }
 
-    /// Shortens the output to `length`, which is an earlier result of [`Writer::written`]. Use it to discard
-    /// a partial reply, so that an error can be written instead.
+    /// Shortens the output to `length`, which is an earlier result of [`Writer::output_len`]. Use this method
+    /// to discard a partial reply, so that an error can be written instead.
     #[inline]
     pub fn truncate(&mut self, length: usize) {
         self.out.truncate(length);
@@ -73,13 +73,13 @@ impl<'o> Writer<'o> {
     /// break in it would corrupt the reply stream.
     #[inline]
     pub fn simple(&mut self, text: &str) {
-        debug_assert!(!text.contains(['\r', '\n']), "a simple string is one line: {text:?}");
+        debug_assert!(!text.contains(['\r', '\n']), "a simple string must be a single line: {text:?}");
         self.out.push(b'+');
         self.out.extend_from_slice(text.as_bytes());
         self.crlf();
     }
 
-    /// An error; `text` begins with its code (`ERR …`). Line breaks become spaces, as in Redis.
+    /// An error. `text` must begin with an error code, such as `ERR`. Line breaks become spaces, as in Redis.
     pub fn error(&mut self, text: &str) {
         self.out.push(b'-');
         let text = text.trim_end_matches(['\r', '\n']);
@@ -96,7 +96,7 @@ impl<'o> Writer<'o> {
         }
     }
 
-    /// A count or length as an integer.
+    /// An integer reply that holds a count or a length.
     #[inline]
     pub fn count(&mut self, value: usize) {
         self.integer(i64::try_from(value).unwrap_or(i64::MAX));
@@ -117,7 +117,7 @@ impl<'o> Writer<'o> {
         self.bulk(itoa::Buffer::new().format(value).as_bytes());
     }
 
-    /// The null value: a null bulk string in RESP2.
+    /// The null value, which RESP2 encodes as a null bulk string.
     #[inline]
     pub fn null(&mut self) {
         self.out.extend_from_slice(match self.resp {
@@ -135,13 +135,13 @@ impl<'o> Writer<'o> {
         });
     }
 
-    /// The start of an array: `items` replies follow.
+    /// The start of an array. The caller must then write `item_count` replies.
     #[inline]
     pub fn array(&mut self, items: usize) {
         self.header(b'*', items);
     }
 
-    /// The start of a map: `pairs` key-value pairs follow.
+    /// The start of a map. The caller must then write `pair_count` key-value pairs.
     #[inline]
     pub fn map(&mut self, pairs: usize) {
         match self.resp {
@@ -150,13 +150,14 @@ impl<'o> Writer<'o> {
         }
     }
 
-    /// The start of a set: `items` replies follow.
+    /// The start of a set. The caller must then write `item_count` replies.
     #[inline]
     pub fn set(&mut self, items: usize) {
         self.header_for_resp_version(b'*', b'~', items);
     }
 
-    /// The start of a push (a message that is not the reply to a command): `items` replies follow.
+    /// The start of a push (a message that is not the reply to a command). The caller must then write
+    /// `item_count` replies.
     #[inline]
     pub fn push(&mut self, items: usize) {
         self.header_for_resp_version(b'*', b'>', items);
@@ -190,7 +191,7 @@ impl<'o> Writer<'o> {
         }
     }
 
-    /// A verbatim string with its format (`txt` or `mkd`).
+    /// A verbatim string with its format (`txt` for plain text, or `mkd` for Markdown).
     pub fn verbatim(&mut self, format: [u8; 3], text: &[u8]) {
         match self.resp {
             Resp::Two => self.bulk(text),
@@ -204,7 +205,8 @@ impl<'o> Writer<'o> {
         }
     }
 
-    /// Appends a header whose type byte is `resp2` or `resp3`, depending on the protocol version.
+    /// Appends a header that starts with `resp2_type_byte` or `resp3_type_byte`, depending on the protocol
+    /// version.
     #[inline]
     fn header_for_resp_version(&mut self, resp2: u8, resp3: u8, items: usize) {
         let kind = match self.resp {
@@ -214,7 +216,7 @@ impl<'o> Writer<'o> {
         self.header(kind, items);
     }
 
-    /// Appends the type byte `kind`, a count, and CRLF.
+    /// Appends `type_byte`, `count` and CRLF.
     #[inline]
     fn header(&mut self, kind: u8, count: usize) {
         match u8::try_from(count) {
@@ -263,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn shared_types_are_encoded_identically_in_resp2_and_resp3() {
+    fn types_common_to_resp2_and_resp3_are_encoded_identically() {
         assert_same_in_both_versions(|w| w.ok(), "+OK\r\n");
         assert_same_in_both_versions(|w| w.simple("PONG"), "+PONG\r\n");
         assert_same_in_both_versions(|w| w.integer(-17), ":-17\r\n");

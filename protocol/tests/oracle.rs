@@ -1,17 +1,17 @@
 //! Differential tests with version 6 of the `redis-protocol` crate as the reference implementation (the
 //! *oracle*): both implementations must decode and encode valid input identically.
 //!
-//! These cases are not compared, because of defects in the oracle (a test confirms each defect, to keep this
-//! list accurate):
-//! - For integers just below a power of ten from 10^15 upward, the oracle reserves one byte too many. That
+//! The oracle has the following defects, which the tests avoid or work around. A test confirms each defect,
+//! to keep this list accurate.
+//! - For integers just below 10^15 or a higher power of ten, the oracle reserves one byte too many. That
 //!   leaves an extra NUL byte in the output buffer unless the caller truncates the buffer, as these tests do.
 //! - The oracle rejects inline commands.
 //! - The oracle has no size limits: after `*1000000000`, it waits for a billion arguments.
 //!
-//! Deeply nested arrays are not compared either. The oracle overflows its stack on them (in our measurements,
+//! The tests also avoid deeply nested arrays. The oracle overflows its stack on them (in our measurements,
 //! 5–32 kB of repeated `*1\r\n` were enough), and Gyre does not accept nested arrays in requests.
 //!
-//! These cases are not compared byte for byte, because more than one encoding is valid:
+//! The following cases are not compared byte for byte, because more than one encoding is valid:
 //! - Doubles are formatted differently (the oracle writes `1e+19` as `10000000000000000000`), so they are
 //!   compared as numbers.
 //! - The oracle's maps and sets are unordered, so the tests generate maps and sets of only one entry. The
@@ -45,7 +45,7 @@ fn encode_with_gyre(reply: &Reply, resp: Resp) -> Vec<u8> {
     out
 }
 
-/// The frame that a RESP2 client sees.
+/// The frame that the oracle is expected to decode from the RESP2 encoding of `reply`.
 fn resp2_frame(reply: &Reply) -> Frame2 {
     match reply {
         Reply::Ok => Frame2::SimpleString(b"OK".to_vec()),
@@ -75,7 +75,7 @@ fn resp2_frame(reply: &Reply) -> Frame2 {
     }
 }
 
-/// The frame that a RESP3 client sees.
+/// The frame that the oracle is expected to decode from the RESP3 encoding of `reply`.
 fn resp3_frame(reply: &Reply) -> Frame3 {
     let attributes = None;
     match reply {
@@ -217,7 +217,7 @@ proptest! {
 }
 
 #[test]
-fn the_oracle_still_reserves_an_extra_byte_for_integers_near_10_to_the_15() {
+fn the_oracle_still_reserves_an_extra_byte_for_integers_just_below_a_large_power_of_ten() {
     let frame = Frame2::Integer(999_999_999_999_999);
     assert_eq!(frame.encode_len(false), b":999999999999999\r\n".len() + 1);
     assert_eq!(encode_with_gyre(&Reply::Integer(999_999_999_999_999), Resp::Two), b":999999999999999\r\n");

@@ -54,7 +54,7 @@ fn session<'p>(pieces: impl IntoIterator<Item = &'p [u8]>, limits: &Limits) -> S
     session
 }
 
-/// Asserts that `stream` parses identically in one piece, byte by byte, and in pieces of `size`.
+/// Asserts that `stream` parses identically in one piece, byte by byte, and in pieces of `size` bytes.
 fn assert_independent_of_splits(stream: &[u8], size: usize) {
     let whole = session([stream], &LOW_LIMITS);
     assert_eq!(session(stream.chunks(1), &LOW_LIMITS), whole, "{}", stream.escape_ascii());

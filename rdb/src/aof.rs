@@ -24,7 +24,7 @@ pub struct AofReader<R> {
 }
 
 impl<R: BufRead> AofReader<R> {
-    /// Reads commands from `input`. Each command may use up to `command_bytes_max` of memory.
+    /// Reads commands from `input`. Each command may use up to `command_bytes_max` bytes of memory.
     pub fn new(input: R, command_bytes_max: u64) -> AofReader<R> {
         AofReader { input, command_bytes_max, is_finished: false }
     }
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_commands_are_rejected() {
+    fn malformed_or_oversized_commands_are_rejected() {
         for file in
             [&b"PING\r\n"[..], b"P", b"*1\r\n$1\r\nab\r\n", b"*x\r\n", b"*1\r\n$9999\r\n", &[b'*'; 99]]
         {

@@ -4,9 +4,8 @@
 
 use crate::{Value, stream};
 
-/// The RDB version number in the files and payloads that this crate writes. It is the RDB version that Redis
-/// 5 writes. Redis rejects only RDB versions that are newer than its own, so Redis 5 and later accept this
-/// one.
+/// The RDB version number in the files and payloads that this crate writes. Redis 5 writes the same number.
+/// Redis rejects only RDB versions that are newer than its own, so Redis 5 and later accept this version.
 pub(crate) const VERSION: u16 = 9;
 
 /// Appends a number in RDB's length encoding, which takes 1, 2, 5 or 9 bytes.
@@ -30,7 +29,7 @@ pub(crate) fn put_string(out: &mut Vec<u8>, string: &[u8]) {
     out.extend_from_slice(string);
 }
 
-/// Appends the type byte and the encoding of `value`.
+/// Appends the RDB type code of `value`, followed by the encoded value.
 pub(crate) fn put_value(out: &mut Vec<u8>, value: &Value) {
     match value {
         Value::String(string) => {

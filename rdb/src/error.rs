@@ -2,13 +2,13 @@
 
 use std::io;
 
-/// Why decoding failed. The rest of the input cannot be decoded either.
+/// Why decoding failed. After an error, the rest of the input cannot be decoded.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     #[error("the data is truncated")]
     Truncated,
-    /// The input is corrupt, as described by the message.
+    /// The input is corrupt. The string says what is wrong with it.
     #[error("the data is corrupt: {0}")]
     Malformed(&'static str),
     #[error("the data is corrupt: the checksum does not match")]

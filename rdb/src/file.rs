@@ -14,7 +14,7 @@ use crate::{Error, Unsupported, Value, payload};
 /// The first RDB version whose files end with a checksum.
 const CHECKSUM_VERSION_MIN: u32 = 5;
 
-// The opcodes. Each is the first byte of one kind of item that is not a key.
+// The opcodes. Each one identifies a kind of item that does not hold a key.
 const SLOT_INFO: u8 = 244;
 const FUNCTION: u8 = 245;
 const MODULE_AUX: u8 = 247;
@@ -27,7 +27,7 @@ const EXPIRY_SECONDS: u8 = 253;
 const DATABASE: u8 = 254;
 const END: u8 = 255;
 
-/// An item of an RDB file.
+/// An item that [`RdbReader`] returns: a key or a function library.
 #[derive(Clone, Debug, PartialEq)]
 pub enum FileItem {
     Entry(DumpEntry),
@@ -57,7 +57,7 @@ pub struct RdbReader<R> {
 
 impl<R: Read> RdbReader<R> {
     /// Reads the file header from `input`, which should be buffered. Each value may use up to
-    /// `value_bytes_max` of memory.
+    /// `value_bytes_max` bytes of memory.
     ///
     /// # Errors
     /// [`Error::NotRdb`] if `input` is not an RDB file.
@@ -74,7 +74,7 @@ impl<R: Read> RdbReader<R> {
         Ok(RdbReader { source, version: version.ok_or(Error::NotRdb)?, dialect, db: 0, is_finished: false })
     }
 
-    /// Returns the remaining input. Use it after the last item, to read the commands that follow an
+    /// Returns the remaining input. Call this method after the last item, to read the commands that follow an
     /// append-only file's RDB preamble.
     pub fn into_input(self) -> R {
         self.source.into_input()
@@ -164,7 +164,7 @@ impl<W: Write> RdbWriter<W> {
     }
 
     /// Adds a key whose value is given as a `DUMP` payload. The database number is written whenever it
-    /// changes, so adding the keys of a database consecutively makes the file smaller.
+    /// differs from that of the previous key, so the file is smaller if the keys are grouped by database.
     ///
     /// # Errors
     /// [`Error::Checksum`] if the payload is corrupt. Nothing is written in that case.

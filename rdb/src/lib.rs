@@ -3,7 +3,7 @@
 //! The decoder reads RDB version 6 and later, which covers the output of Redis 3.2 and later, and of Valkey.
 //! Values that belong to Redis modules, and hashes with per-field expiry, cannot be represented as
 //! [`Value`]s. They are skipped and [reported](Unsupported). The encoder's output is readable by Redis 5 and
-//! later. Output that contains a stream needs Redis 7.0, the first version whose format holds all of a
+//! later. Output that contains a stream needs Redis 7.0 or later, because older formats cannot hold all of a
 //! stream's metadata.
 //!
 //! No input causes a panic, or makes a value use more memory than the caller allows.

@@ -1,12 +1,13 @@
-//! A decompressor for LZF, with which Redis compresses strings. This crate never compresses.
+//! A decompressor for LZF, the algorithm that Redis uses to compress strings. This crate has no compressor.
 //!
 //! The input is a sequence of items that each start with a control byte:
 //!
 //! - A control byte below 32 is followed by `control + 1` literal bytes, which are copied to the output.
 //! - Any other control byte starts a back-reference, which repeats earlier output. The number of bytes to
 //!   repeat is two more than the value of the control byte's upper three bits. If those bits equal 7, the
-//!   next input byte is added to that number. The control byte's lower five bits and one more input byte then
-//!   form a 13-bit offset. The bytes to repeat start `offset + 1` bytes before the end of the output.
+//!   next input byte is added to the number of bytes to repeat. The control byte's lower five bits and one
+//!   more input byte then form a 13-bit offset. The bytes to repeat start `offset + 1` bytes before the end
+//!   of the output.
 
 use crate::Error;
 

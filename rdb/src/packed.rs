@@ -134,7 +134,8 @@ impl<'a> Bytes<'a> {
         Ok(self.take(width)?.iter().rev().fold(0, |length, byte| length << 8 | usize::from(*byte)))
     }
 
-    /// Reads a big-endian length of `width` bytes, with `high` as its most significant bits.
+    /// Reads the `width` low bytes of a big-endian length. The caller has already read the most significant
+    /// bits of the length, and passes them as `high_bits`.
     fn big_endian(&mut self, high: u8, width: usize) -> Result<usize, Error> {
         Ok(self.take(width)?.iter().fold(high.into(), |length, byte| length << 8 | usize::from(*byte)))
     }
@@ -209,7 +210,8 @@ impl<'a> Bytes<'a> {
     }
 }
 
-/// The size of the trailing length field of a listpack entry of `length` bytes. The thresholds match Redis's.
+/// The size of the length field that follows a listpack entry of `length` bytes (Redis calls this field
+/// `backlen`). The thresholds are the same as in Redis.
 fn back_length_bytes(length: usize) -> usize {
     match length {
         0..=127 => 1,
@@ -248,7 +250,7 @@ impl ListpackBuilder {
         }
     }
 
-    /// Appends an entry. `head` holds the bytes that select the entry's encoding, and `content` holds the
+    /// Appends an entry. `header` holds the bytes that select the entry's encoding, and `content` holds the
     /// data that follows them.
     fn put(&mut self, head: &[u8], content: &[u8]) {
         self.elements.extend_from_slice(head);

@@ -1,4 +1,4 @@
-//! `DUMP` payloads. A payload consists of a type byte, a value, a two-byte RDB version, and an eight-byte
+//! `DUMP` payloads. A payload consists of a type code, a value, a two-byte RDB version, and an eight-byte
 //! checksum of all the preceding bytes.
 
 use crate::encode::{self, VERSION};
@@ -6,7 +6,7 @@ use crate::source::{CHECKSUM, Source};
 use crate::value::{self, Dialect};
 use crate::{Error, Value};
 
-/// The first RDB version number used by Valkey's own formats.
+/// The lowest RDB version number that denotes a Valkey format rather than a Redis format.
 const VALKEY_VERSION_MIN: u16 = 80;
 
 /// Encodes `value` as a `DUMP` payload.
@@ -19,7 +19,7 @@ pub fn dump(value: &Value) -> Vec<u8> {
     bytes
 }
 
-/// Decodes a `RESTORE` payload. The value may use up to `bytes_max` of memory.
+/// Decodes a `DUMP` payload, as `RESTORE` does. The value may use up to `bytes_max` bytes of memory.
 ///
 /// # Errors
 /// [`Error::Checksum`] if `payload` is not a complete, intact `DUMP` payload.
@@ -31,7 +31,7 @@ pub fn restore(payload: &[u8], bytes_max: u64) -> Result<Value, Error> {
     if content.is_empty() { Ok(value) } else { Err(Error::Malformed("trailing bytes after the value")) }
 }
 
-/// Verifies a payload's checksum, and splits the payload. Returns the payload's content (the type byte
+/// Verifies a payload's checksum, and splits the payload. Returns the payload's content (the type code
 /// followed by the value) and its RDB version.
 pub(crate) fn split(payload: &[u8]) -> Result<(&[u8], u16), Error> {
     let (checksummed, checksum) = payload.split_last_chunk().ok_or(Error::Checksum)?;

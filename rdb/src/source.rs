@@ -24,7 +24,7 @@ enum Length {
     Special(u8),
 }
 
-/// A reader of RDB input that keeps a checksum, and limits the memory of each decoded value.
+/// A reader of RDB input. It computes a running checksum, and limits the memory of each decoded value.
 pub(crate) struct Source<R> {
     input: R,
     /// The running checksum of the input, if enabled.
@@ -35,7 +35,7 @@ pub(crate) struct Source<R> {
 }
 
 impl<R: Read> Source<R> {
-    /// Reads from `input`. Each value may use up to `value_bytes_max` of memory.
+    /// Reads from `input`. Each value may use up to `value_bytes_max` bytes of memory.
     pub(crate) fn new(input: R, value_bytes_max: u64) -> Source<R> {
         Source { input, checksum: None, value_bytes_max, remaining_bytes: value_bytes_max }
     }
@@ -69,8 +69,8 @@ impl<R: Read> Source<R> {
         Ok(())
     }
 
-    /// Copies an element of a collection in a compact encoding, such as a listpack, and counts the element
-    /// against the memory limit.
+    /// Copies an element out of a compact encoding, such as a listpack, and counts the element against the
+    /// memory limit.
     pub(crate) fn copy_element(&mut self, element: PackedElement<'_>) -> Result<Vec<u8>, Error> {
         let bytes = element.into_bytes();
         self.charge(bytes.len() as u64)?;

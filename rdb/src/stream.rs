@@ -3,9 +3,9 @@
 //! elements of a listpack are:
 //!
 //! 1. A header, which Redis calls the *master entry*: the number of entries, the number of deleted entries,
-//!    the number of fields of the first entry, the names of those fields, and 0.
+//!    the number of fields of the first entry, the names of those fields, and a terminating 0.
 //! 2. For each entry: its flags, the time and sequence number of its ID as differences from the master ID,
-//!    its content, and the number of listpack elements in the entry (which Redis uses to traverse the
+//!    the entry's content, and the number of listpack elements in the entry (which Redis uses to traverse the
 //!    listpack backward).
 //!
 //! If an entry has the flag `SAME_FIELDS`, its field names are those in the master entry, and its content is
@@ -21,16 +21,16 @@ use crate::{Error, encode};
 const DELETED: i64 = 1;
 const SAME_FIELDS: i64 = 2;
 
-/// Redis's default limits on the entries and bytes in one listpack.
+/// Redis's default limits on the number of entries and bytes in one stream node.
 const NODE_ENTRIES_MAX: usize = 100;
 const NODE_BYTES_MAX: usize = 4096;
 
-/// The version of the stream encoding. Each extends the previous one.
+/// The version of the stream encoding. Each version extends the previous one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Version {
     One,
-    /// Adds the total number of entries ever added, and the number of entries that each consumer group has
-    /// read.
+    /// Adds the number of entries that were ever appended to the stream, and the number of entries that each
+    /// consumer group has read.
     Two,
     /// Adds the time of each consumer's last successful read (its *active time*).
     Three,
@@ -47,7 +47,7 @@ pub struct StreamValue {
     /// Sorted by ID.
     pub entries: Vec<StreamEntry>,
     pub last_id: u128,
-    /// The greatest ID that was deleted explicitly, or 0.
+    /// The greatest ID that was deleted explicitly (as with `XDEL`), or 0 if there is none.
     pub max_deleted_id: u128,
     /// How many entries were ever added.
     pub entries_added: u64,
@@ -79,7 +79,7 @@ pub struct StreamConsumer {
     pub name: Vec<u8>,
     /// The time of the consumer's last attempted read, as a Unix time in milliseconds.
     pub seen_ms: u64,
-    /// The time of its last successful read, if known.
+    /// The time of the consumer's last successful read, if known.
     pub active_ms: Option<u64>,
 }
 
@@ -142,7 +142,7 @@ pub(crate) fn read<R: Read>(source: &mut Source<R>, version: Version) -> Result<
 }
 
 impl StreamValue {
-    /// The number of entries up to and including `id`. Version one of the encoding does not store how many
+    /// The number of entries up to and including `id`. Version 1 of the encoding does not store how many
     /// entries a group has read, so this method infers that number from the group's last ID. As in Redis 7.0,
     /// the number is inferred only if the stream is empty, if `id` is the stream's last ID, or if `id` is at
     /// or before the first entry. In all other cases the result is `None`.
@@ -233,9 +233,9 @@ fn read_group<R: Read>(source: &mut Source<R>, version: Version) -> Result<Consu
         }
     }
     if version >= Version::Five {
-        // Pending entries that a consumer has released have no owner in Redis 8.8. Gyre requires an owner, so
-        // they are assigned to the first consumer. Other consumers can still claim these entries, because the
-        // delivery time that Redis stores for them makes them appear to have been idle for a long time.
+        // In Redis 8.8, a pending entry that a consumer has released belongs to no consumer. Gyre requires
+        // each pending entry to have a consumer, so such an entry is assigned to the first one. Other
+        // consumers can still claim the entry, because Redis gives it a delivery time that is long past.
         for _ in 0..source.length()? {
             let id = u128::from_be_bytes(source.array()?);
             let found = pending.binary_search_by_key(&id, |pending| pending.id).ok();
@@ -265,7 +265,7 @@ fn put_id(out: &mut Vec<u8>, id: u128) {
     encode::put_length(out, sequence);
 }
 
-/// Appends `stream` in version two of the encoding, which is the version that Redis 7.0 writes.
+/// Appends `stream` in version 2 of the encoding, which is the version that Redis 7.0 writes.
 pub(crate) fn write(out: &mut Vec<u8>, stream: &StreamValue) {
     let nodes = split_into_nodes(&stream.entries);
     encode::put_length(out, nodes.len() as u64);
@@ -301,7 +301,7 @@ fn split_into_nodes(entries: &[StreamEntry]) -> Vec<&[StreamEntry]> {
     nodes
 }
 
-/// Encodes `entries` as the listpack of one stream node. `master` is the first of them.
+/// Encodes `entries` as the listpack of one stream node. `master` is the first of the entries.
 fn listpack(master: &StreamEntry, entries: &[StreamEntry]) -> Vec<u8> {
     let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
     let field_count = |entry: &StreamEntry| entry.fields_and_values.len() / 2;

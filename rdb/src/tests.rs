@@ -31,7 +31,7 @@ fn pairs<A: ToString, B>(pairs: impl IntoIterator<Item = (A, B)>) -> Vec<(Vec<u8
 }
 
 /// The keys that `make.py` writes, except for the stream. The elements of sets, hashes and sorted sets are in
-/// the order that [`sort`] produces.
+/// the order that [`sort_elements`] produces.
 fn expected() -> Vec<(&'static str, Value)> {
     let text = |text: &str| Value::String(text.into());
     let repeated: Vec<u8> = b"abc".repeat(1_000).into_iter().chain(0..=255).collect();
@@ -80,11 +80,11 @@ fn sort(value: &mut Value) {
 }
 
 #[test]
-fn every_type_is_read_as_it_was_written() {
+fn values_of_every_type_are_read_from_redis_and_valkey_files() {
     for (name, file) in FILES {
         let mut entries = entries(file);
         for (key, expected) in expected() {
-            let entry = entries.remove(key.as_bytes()).unwrap_or_else(|| panic!("{name}: {key}"));
+            let entry = entries.remove(key.as_bytes()).unwrap_or_else(|| panic!("{name}: no key {key}"));
             let mut value = entry.value.unwrap();
             sort(&mut value);
             assert!(value == expected, "{name}: {key} is {value:?}");
@@ -205,7 +205,7 @@ fn corrupt_files_are_rejected() {
 
 #[test]
 fn unsupported_values_are_reported_and_skipped() {
-    // Build a file that starts with a module value. `id` is the module ID for the name "ReJSON-RL" and
+    // Build a file that starts with a module value. `module_id` encodes the name "ReJSON-RL" and
     // version 3.
     let letters = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     let position = |letter: &u8| letters.iter().position(|candidate| candidate == letter).unwrap() as u64;
@@ -322,7 +322,7 @@ fn stream() -> impl Strategy<Value = StreamValue> {
 
 fn value() -> impl Strategy<Value = Value> {
     let strings = || prop::collection::vec(string(), 0..99);
-    let score = any::<f64>().prop_filter("a number", |score| !score.is_nan());
+    let score = any::<f64>().prop_filter("must not be NaN", |score| !score.is_nan());
     prop_oneof![
         string().prop_map(Value::String),
         strings().prop_map(Value::List),

@@ -17,7 +17,7 @@ pub(crate) enum Dialect {
     Valkey,
 }
 
-/// Decodes a value whose RDB type code is `code`. `Ok(Err(_))` describes a value that Gyre does not support.
+/// Decodes a value of the RDB type `type_code`. `Ok(Err(_))` describes a value that Gyre does not support.
 /// That value has been skipped, so the caller can continue reading.
 pub(crate) fn read<R: Read>(
     source: &mut Source<R>,
@@ -65,7 +65,8 @@ pub(crate) fn read<R: Read>(
     }))
 }
 
-/// Reads a score as length-prefixed text. Three special lengths denote NaN and the two infinities.
+/// Reads a score that is stored as length-prefixed text. Three special lengths denote NaN (which is rejected)
+/// and the two infinities.
 fn text_score<R: Read>(source: &mut Source<R>) -> Result<f64, Error> {
     match source.byte()? {
         253 => score(b"nan"),

@@ -16,10 +16,10 @@ import redis
 LIBRARY = "#!lua name=library\nredis.register_function('answer', function() return 42 end)"
 
 
-def fill(client):
-    """Writes the test keys."""
+def write_test_keys(client):
+    """Writes keys of every type and, if the server supports functions, a function library."""
     # Lower the maximum number of entries in a compact encoding (ziplist or listpack), so that "hash:long" and
-    # "zset:long" exceed it and are saved one element after another.
+    # "zset:long" exceed that maximum and are saved in the plain encoding, one element after another.
     for kind in ("hash", "zset"):
         client.config_set(f"{kind}-max-ziplist-entries", 8)
     client.set("string", "text")
@@ -69,7 +69,7 @@ def main():
                     break
                 except redis.ConnectionError:
                     time.sleep(0.1)
-            fill(client)
+            write_test_keys(client)
             client.save()
             pathlib.Path(file).write_bytes(pathlib.Path(directory, "dump.rdb").read_bytes())
         finally:

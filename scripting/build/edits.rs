@@ -1,10 +1,11 @@
-//! Gyre's changes to Lua 5.1.5. The macros that they use are defined in `native/gyre.h`.
+//! Gyre's edits to the C sources of Lua 5.1.5. The `gyre_*` macros and functions that the edits use are
+//! declared in `native/gyre.h`.
 //!
 //! Most of the edits enforce time limits. `gyre_charge` counts units of work (one unit takes a few
 //! nanoseconds), and pauses the script when its time slice is used up. `gyre_check` does the same, and also
 //! raises an error if the script was *stopped*, that is, if it was killed or has run out of memory.
 
-/// Replaces text in one source file. The build fails unless `find` occurs exactly `matches` times.
+/// Replaces text in one source file. The build fails unless `find` occurs exactly `expected_matches` times.
 pub(crate) struct Edit {
     pub(crate) file: &'static str,
     pub(crate) find: &'static str,
@@ -18,6 +19,7 @@ const fn edit(file: &'static str, find: &'static str, replacement: &'static str)
 }
 
 impl Edit {
+    /// For an edit whose `find` text occurs more than once. All occurrences are replaced.
     const fn times(self, matches: usize) -> Self {
         Self { matches, ..self }
     }
@@ -29,7 +31,7 @@ pub(crate) const EDITS: &[Edit] = &[
 
     // ---- Memory safety
 
-    // CVE-2025-46817: the number of results of `unpack` overflows an `int`.
+    // CVE-2025-46817: the number of results of `unpack` can overflow an `int`.
     edit("lbaselib.c", "i = luaL_optint(L, 2, 1);\n  e = luaL_opt(L, luaL_checkint, 3, luaL_getn(L, 1));",
         "gyre_unpack_range(L, &i, &e);"),
     // CVE-2025-49844: the garbage collector can free the name of the code being compiled (the chunk name)
@@ -41,21 +43,21 @@ pub(crate) const EDITS: &[Edit] = &[
     // A stack index of -10000 or less refers to the registry or an upvalue, not to the stack. mlua, the Rust
     // binding for Lua, reads arguments and results by negative index, so in a call with 10,000 or more values
     // it would read the registry or an upvalue by mistake. C functions may therefore take and return at most
-    // `GYRE_VALUES_MAX` values. The stack limit is 500 slots higher, which leaves room for mlua's own
-    // temporary values.
+    // `GYRE_VALUES_MAX` values. The limit on a C function's stack (`LUAI_MAXCSTACK`) is 500 slots higher,
+    // which leaves room for mlua's own temporary values.
     edit("luaconf.h", "#define LUAI_MAXCSTACK\t8000", "#define LUAI_MAXCSTACK (GYRE_VALUES_MAX + 500)"),
     edit("ldo.c", "n = (*curr_func(L)->c.f)(L);",
         r#"if (L->top - L->base > GYRE_VALUES_MAX) luaG_runerror(L, "stack overflow (too many arguments)");
            $0
            if (n > GYRE_VALUES_MAX) luaG_runerror(L, "stack overflow (too many results)");"#),
-    // Without this check, `pcall` and `xpcall` push their status beyond the end of their stack frame when the
-    // called function has returned many values.
+    // Without this check, `pcall` and `xpcall` would push their boolean result beyond the end of their stack
+    // frame if the called function has returned many values.
     edit("lbaselib.c", "lua_pushboolean(L, (status == 0));", r#"luaL_checkstack(L, 1, "too many results"); $0"#).times(2),
     // Never load bytecode: Lua does not verify it reliably, so crafted bytecode can escape the sandbox.
     edit("ldo.c", "((c == LUA_SIGNATURE[0]) ? luaU_undump : luaY_parser)", "luaY_parser"),
-    // `lua_resume` creates the three error messages below outside of a protected call. If that allocation
-    // failed, Lua would end the process. Creating the messages at startup, and never collecting them, avoids
-    // the allocation.
+    // `lua_resume` creates the three error messages below outside of a protected call. If allocating one of
+    // them failed, Lua would end the process. So the messages are created at startup and never garbage
+    // collected, and `lua_resume` does not need to allocate them.
     edit("lstate.c", "luaS_fix(luaS_newliteral(L, MEMERRMSG));",
         r#"$0 luaS_fix(luaS_newliteral(L, "error in error handling"));
            luaS_fix(luaS_newliteral(L, "C stack overflow"));
@@ -73,6 +75,7 @@ pub(crate) const EDITS: &[Edit] = &[
 
     // ---- Errors raised by functions that are written in Rust
 
+    // A Rust function raises an error by returning the error and a marker (see `src/native.rs`).
     edit("ldo.c", "if (n < 0)  /* yielding? */",
         "if (n == 2 && gyre_is_raise_marker(L->top - 1)) { L->top--; luaG_errormsg(L); }
          gyre_charge(n > 0 ? n : 0);\n$0"),
@@ -90,8 +93,8 @@ pub(crate) const EDITS: &[Edit] = &[
          if (block == NULL && nsize > osize && gyre_grow_heap(nsize - osize))
            block = (*g->frealloc)(g->ud, old, osize, nsize);"),
     // A garbage collector step does a fixed amount of work, so a script can turn large strings into garbage
-    // much faster than they are collected, and reach its memory limit with garbage alone. This edit makes the
-    // step after a large allocation do proportionally more work.
+    // much faster than they are collected, and reach its memory limit with garbage alone. With this edit, the
+    // step that follows a large allocation does extra work in proportion to the size of that allocation.
     edit("lgc.c", "g->gcdept += g->totalbytes - g->GCthreshold;",
         "$0 if (g->totalbytes > g->GCthreshold + GYRE_LARGE_DEBT_BYTES) lim += 2 * (g->totalbytes - g->GCthreshold);"),
 
@@ -130,10 +133,10 @@ pub(crate) const EDITS: &[Edit] = &[
     edit("ltable.c", "i < sizenode(t); i++) {", "$0 gyre_charge(1);"),
     edit("ltable.c", "while (!ttisnil(luaH_getnum(t, i))) i++;", "while (!ttisnil(luaH_getnum(t, i))) { gyre_charge(2); i++; }"),
     edit("ltable.c", "Node *nold = t->node;", "$0 gyre_charge(oldasize / 2);"),
-    // Rehashing a table with colliding keys takes quadratic time, so the rehash is abandoned if the script
-    // was stopped. The table then loses entries. That is harmless, because this applies only to tables with
-    // more than 2^`GYRE_HOST_TABLE_BITS_MAX` hash slots, and such a table always belongs to the stopped
-    // script.
+    // Rehashing a table with colliding keys takes quadratic time, so the rehash of a large table (more than
+    // 2^`GYRE_HOST_TABLE_BITS_MAX` hash slots) is abandoned if the script was stopped. The table then loses
+    // entries. That is harmless, because such a large table always belongs to the stopped script, and is
+    // never used again.
     edit("ltable.c", "Node *old = nold+i;",
         "$0 gyre_charge(10);
          if (oldhsize > GYRE_HOST_TABLE_BITS_MAX && gyre_must_stop()) {

@@ -11,8 +11,9 @@ use std::{env, fs};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-/// This program runs itself as a child process with this argument. The child compiles the unpatched Lua
-/// sources, only so that the compiler reports where they are (see [`find_sources`]).
+/// The argument with which the build script runs itself as a child process. The child compiles the unpatched
+/// Lua sources, only so that the compiler reports where the sources are (see [`find_sources`]). This string
+/// is also the name of the child's output directory.
 const PROBE: &str = "probe";
 
 fn main() -> Result<()> {
@@ -31,9 +32,9 @@ fn main() -> Result<()> {
 }
 
 /// Finds the directory of Lua's sources. `lua-src` has no API that returns it, and the path depends on
-/// whether the crate comes from a registry or from `cargo vendor`. So a child process has `lua-src` compile
-/// the sources into the directory `probe` with `-MMD`. That flag makes the compiler write the path of each
-/// source to a dependency file.
+/// whether the crate comes from a registry or from `cargo vendor`. So a child process uses `lua-src` to
+/// compile the sources into `probe_dir`, with the compiler flag `-MMD`. That flag makes the compiler write
+/// the path of each source to a dependency file.
 fn find_sources(probe: &Path) -> Result<PathBuf> {
     if probe.exists() {
         fs::remove_dir_all(probe)?;
@@ -55,7 +56,8 @@ fn find_sources(probe: &Path) -> Result<PathBuf> {
     Err("the C compiler did not report where the sources of lua-src are; it must support -MMD".into())
 }
 
-/// Writes the edited sources to `to`. Returns the paths of the C files, sorted for a reproducible build.
+/// Copies the sources from `source_dir` to `patched_dir`, and applies the edits to the copies. Returns the
+/// paths of the patched C files, sorted for a reproducible build.
 fn patch(from: &Path, to: &Path) -> Result<Vec<PathBuf>> {
     fs::create_dir_all(to)?;
     let mut files = Vec::new();

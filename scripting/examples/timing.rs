@@ -50,6 +50,7 @@ fn main() {
     for _ in 0..100 {
         running.resume(ScriptInput::Continue);
     }
-    // The factor converts the seconds of all 100 time slices to microseconds per time slice.
+    // Each `resume` above has run the loop until its next pause. The factor 1e4 converts the total time in
+    // seconds to microseconds (1e6), and divides it by the 100 calls.
     println!("{:>8.1} us  between pauses of an endless loop", started.elapsed().as_secs_f64() * 1e4);
 }

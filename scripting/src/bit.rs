@@ -32,10 +32,12 @@ fn bits(args: &Arguments<'_>, position: usize) -> Result<u32, NativeError> {
     Ok(u32::try_from(bits & 0xffff_ffff).unwrap_or_default())
 }
 
+/// Converts 32 bits to the signed integer that the library returns to Lua.
 fn signed(value: u32) -> Value {
     Value::Integer(i64::from(value.cast_signed()))
 }
 
+/// Combines all arguments with `operation`, from left to right.
 fn fold(args: &Arguments<'_>, operation: fn(u32, u32) -> u32) -> Result<Value, NativeError> {
     let first = bits(args, 1)?;
     (2..=args.len())
@@ -43,11 +45,13 @@ fn fold(args: &Arguments<'_>, operation: fn(u32, u32) -> u32) -> Result<Value, N
         .map(signed)
 }
 
+/// Shifts or rotates the first argument with `operation`. The second argument, modulo 32, is the bit count.
 fn shift(args: &Arguments<'_>, operation: fn(u32, u32) -> u32) -> Result<Value, NativeError> {
     Ok(signed(operation(bits(args, 1)?, bits(args, 2)? & 31)))
 }
 
-/// `bit.tohex`. The second argument is the number of digits. If it is negative, the digits are uppercase.
+/// `bit.tohex`. The absolute value of the second argument is the number of digits, which is capped at 8. A
+/// negative second argument selects uppercase digits.
 fn to_hex(args: &Arguments<'_>) -> Result<String, NativeError> {
     let value = bits(args, 1)?;
     let digits = if args.len() < 2 { 8 } else { bits(args, 2)?.cast_signed() };

@@ -16,19 +16,20 @@ const SOURCE_BYTES_MAX: usize = 4 << 20;
 /// same source compiles to different chunks as a library and as a script.
 pub(crate) type ChunkKey = (Sha, bool);
 
-/// The compiled scripts themselves are stored in a Lua table that the caller owns. This cache maps each
-/// script to its index in that table. When the cache is full, it evicts the least recently used script.
+/// Maps each cached script to an index in a Lua table. That table holds the compiled scripts themselves, and
+/// is owned by the caller. When the cache is full, it evicts the least recently used script.
 #[derive(Default)]
 pub(crate) struct ChunkCache {
     by_key: RefCell<HashMap<ChunkKey, Chunk>>,
     source_bytes: Cell<usize>,
+    /// A logical clock that counts cache accesses. It also provides a unique table index for each new script.
     clock: Cell<u64>,
 }
 
 struct Chunk {
     index: u64,
     source_bytes: usize,
-    /// The time of the last use, on a logical clock that counts cache accesses.
+    /// The value of the cache's `clock` when the script was last used.
     last_used: u64,
 }
 

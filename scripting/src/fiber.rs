@@ -23,13 +23,13 @@ use crate::to_lua::VALUE_BYTES;
 /// Maximum heap size of an idle interpreter. If a script leaves a larger heap, a full garbage collection
 /// runs.
 const IDLE_BYTES_MAX: usize = 4 << 20;
-/// If the heap still exceeds this size after the garbage collection that is described at [`IDLE_BYTES_MAX`],
-/// the interpreter is discarded, together with its compiled scripts.
+/// Maximum heap size after the full garbage collection that [`IDLE_HEAP_BYTES_MAX`] triggers. If the heap is
+/// still larger, the interpreter is discarded, together with its compiled scripts.
 const RETAINED_BYTES_MAX: usize = 3 << 20;
 /// The memory that is reserved for a script before it starts, in addition to the current heap size.
 const INITIAL_RESERVATION_BYTES: usize = 128 << 10;
-/// Maximum total size of the names and descriptions of a library's functions. It is limited because the
-/// server keeps them after the library has been loaded.
+/// Maximum total size of the names and descriptions of a library's functions. The size is limited because
+/// the server keeps these strings in memory after the library has been loaded.
 const FUNCTION_INFO_BYTES_MAX: usize = 4 << 20;
 
 /// The names under which code appears in error messages. Lua calls a unit of compiled code a *chunk*.
@@ -38,9 +38,13 @@ pub(crate) const FUNCTION_CHUNK_NAME: &str = "@user_function";
 
 /// A message to the fiber from its *caller*, the `Interpreter` that resumes the fiber.
 pub(crate) enum FiberInput {
+    /// Starts a script.
     Call(Box<ScriptCall>),
+    /// Starts the fiber, or resumes a paused script.
     Continue,
+    /// The reply to [`FiberOutput::Command`].
     Reply(Reply),
+    /// Stops the running script, with the given error message.
     Stop(String),
     /// Stops the running script, if any, and shuts the interpreter down.
     Shutdown,
@@ -50,7 +54,9 @@ pub(crate) enum FiberInput {
 pub(crate) enum FiberOutput {
     /// Lua has started.
     Ready,
+    /// The script has called a command with these arguments, and waits for the reply.
     Command(Vec<Vec<u8>>),
+    /// The script has used up its time slice.
     Pause,
     Done(Box<FiberResult>),
 }
@@ -67,6 +73,7 @@ pub(crate) struct FiberResult {
     pub(crate) result: Result<Reply, String>,
     pub(crate) functions: Vec<FunctionInfo>,
     pub(crate) logs: Vec<ScriptLogLine>,
+    /// Whether the interpreter may run another script.
     pub(crate) is_reusable: bool,
 }
 
@@ -138,7 +145,7 @@ struct Sandbox<'a> {
     lua: &'a Lua,
     run: &'a RunState<'a>,
     chunks: ChunkCache,
-    /// The compiled scripts, at the indexes that `chunks` assigns.
+    /// The compiled scripts, at the indexes that `chunk_cache` assigns.
     compiled: Table,
     run_script: LuaFunction,
     load_library: LuaFunction,
@@ -189,13 +196,13 @@ impl<'a> Sandbox<'a> {
         });
         // Collect garbage before `Meter::end` lifts the script's time and memory limits. That way a long
         // garbage collection pauses regularly to let other requests run, and the heap counts against the
-        // memory budget until it has been freed.
+        // memory budget until the garbage has been freed.
         let is_reusable = self.shrink_heap() && !self.run.meter.is_out_of_memory();
         let result = self.run.meter.end().map_or(result, Err);
         FiberResult { result, functions, logs: self.run.take_logs(), is_reusable }
     }
 
-    /// Compiles and runs `call`. The result's memory is charged to `reservation`. If `call` loads a library,
+    /// Compiles and runs `call`. The reply's memory is charged to `reservation`. If `call` loads a library,
     /// the functions that the library registers are stored in `functions`.
     fn execute(
         &self,
@@ -205,8 +212,8 @@ impl<'a> Sandbox<'a> {
     ) -> Result<Reply, ExecutionError> {
         let meter = self.run.meter;
         if meter.try_reserve_heap(INITIAL_RESERVATION_BYTES).is_err() {
-            // The node's memory budget is exhausted. Free the memory of earlier scripts, so that a small
-            // script can still run: the first 512 KiB of the heap do not count against the budget.
+            // The node's memory budget is exhausted. The first 512 KiB of the heap do not count against the
+            // budget, so a small script can still run if the memory of earlier scripts is freed first.
             self.chunks.clear();
             self.compiled.clear()?;
             self.collect_garbage()?;
@@ -298,7 +305,7 @@ impl<'a> Sandbox<'a> {
                 false => format!("ERR Error running script {name}, {text}"),
             };
         };
-        // Use raw access, because a metamethod would run the script's code outside of its limits.
+        // Use raw access, because a metamethod would run script code without time or memory limits.
         let field = |field: &str| raised.raw_get::<Value>(field).ok().and_then(|value| message_of(&value));
         let text = field("err").unwrap_or_else(|| "ERR unknown error".to_string());
         match (field("source"), field("line")) {
@@ -315,7 +322,7 @@ impl<'a> Sandbox<'a> {
     }
 
     /// Collects garbage until the heap stops shrinking noticeably. One cycle is not enough, because each
-    /// cycle shrinks Lua's table of interned strings and its scratch buffer by at most half.
+    /// cycle at most halves the size of Lua's table of interned strings, and of Lua's scratch buffer.
     fn collect_garbage(&self) -> mlua::Result<()> {
         self.reset.call::<()>(())?;
         loop {

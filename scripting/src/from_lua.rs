@@ -9,11 +9,11 @@ use crate::native::{MESSAGE_BYTES_MAX, NativeError, lossy_string};
 use crate::number;
 use crate::to_lua::FieldNames;
 
-/// Maximum nesting depth of a reply. Redis has no fixed limit, but fails when Lua's stack is full. At this
-/// limit, Gyre returns the error message that Redis returns for a full stack.
+/// Maximum nesting depth of a reply. Redis has no fixed limit, but fails when Lua's stack is full. Gyre
+/// replaces a table that is nested more deeply with the error that Redis returns for a full stack.
 const DEPTH_MAX: usize = 1000;
-/// Maximum total number of items in a reply. A small table can expand to a huge reply by referencing itself
-/// or another table many times.
+/// Maximum total number of items in a reply. Without this limit, a small table could expand to a huge reply
+/// by referencing itself or another table many times.
 const ITEMS_MAX: usize = 4 << 20;
 
 struct ReplyBuilder<'a> {
@@ -62,6 +62,8 @@ impl ReplyBuilder<'_> {
         }
     }
 
+    /// Converts a table. As in Redis, a field such as `err`, `ok` or `map` selects the reply's type. A table
+    /// without such a field becomes an array, which ends before the first nil.
     fn table(&mut self, table: &Table) -> Result<Reply, NativeError> {
         let names = self.names;
         if let Value::String(text) = table.raw_get(&names.err)? {
@@ -116,14 +118,14 @@ impl ReplyBuilder<'_> {
         }
     }
 
-    /// Converts `bytes` to the text of an error reply, and reserves its memory.
+    /// Converts `bytes` to the text of an error reply, and reserves memory for that text.
     fn message(&mut self, bytes: &[u8]) -> Result<String, NativeError> {
         let text = lossy_string(bytes);
         self.reservation.grow(text.capacity())?;
         Ok(text)
     }
 
-    /// Converts `bytes` to text with spaces in place of line breaks, and reserves its memory.
+    /// Converts `bytes` to text with spaces in place of line breaks, and reserves memory for that text.
     fn one_line(&mut self, bytes: &[u8]) -> Result<String, NativeError> {
         if bytes.len() > MESSAGE_BYTES_MAX {
             return Err(NativeError::new(format!(

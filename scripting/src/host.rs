@@ -55,15 +55,15 @@ pub(crate) fn functions<'scope, 'env>(
     Ok(host)
 }
 
-/// `string.rep`. Checks the result's size against the memory limit before allocating it.
+/// `string.rep`. Checks the result's size against the memory limit before allocating the result.
 fn repeat(args: &Arguments<'_>) -> Result<LuaString, NativeError> {
     let (text, count) = (args.text(1)?, usize::try_from(args.integer(2)?).unwrap_or(0));
     let text = text.as_bytes();
     let length = text.len().saturating_mul(count);
     let mut buffer = Buffer::default();
     let bytes = buffer.reserve(length)?;
-    // For speed, a short string is first repeated into a block of up to `SLICE_BYTES`, and the result is
-    // built from copies of that block.
+    // For speed, a short string is first repeated into a block of up to `SLICE_BYTES` bytes, and the result
+    // is built from copies of that block.
     let block = text.repeat(count.min(SLICE_BYTES.checked_div(text.len()).unwrap_or(0)));
     let block = if block.is_empty() { &*text } else { &block };
     while bytes.len() < length {

@@ -14,7 +14,7 @@ use crate::fiber::{self, FiberInput, FiberOutput, FiberResult};
 use crate::source::ScriptSource;
 
 /// Stack size of an interpreter. Lua nests at most 200 C calls, and the largest stack frame of such a call
-/// (that of `string.gsub`) takes 9 KiB. Only the pages that are touched use memory.
+/// (that of `string.gsub`) takes 9 KiB. A page of the stack uses memory only once it has been touched.
 const STACK_BYTES: usize = 8 << 20;
 
 /// One invocation of a script.
@@ -42,7 +42,7 @@ impl ScriptCall {
 /// The code to run.
 #[derive(Clone, Debug)]
 pub enum ScriptCode {
-    /// A script.
+    /// A script to run, as for `EVAL`.
     Script(ScriptSource),
     /// A script that is compiled but not run. If it compiles, the result is `OK`.
     CompileOnly(ScriptSource),
@@ -69,10 +69,10 @@ pub enum ScriptInput {
     Continue,
     /// The reply to [`ScriptStep::Command`].
     Reply(Reply),
-    /// Stops the script with this error message. The script cannot catch the error. The script runs no
-    /// further instruction and calls no command. [`ScriptExecution::resume`] then normally returns
-    /// [`ScriptStep::Done`]. If a large heap must be freed first, it returns [`ScriptStep::Pause`] until the
-    /// heap has been freed.
+    /// Stops the script with this error message. The script cannot catch the error, runs no further
+    /// instruction, and calls no further command. [`ScriptExecution::resume`] then normally returns
+    /// [`ScriptStep::Done`]. If the script has left a large heap, `resume` first returns
+    /// [`ScriptStep::Pause`] until that heap has been freed.
     Stop(String),
 }
 
@@ -89,15 +89,15 @@ pub enum ScriptStep {
 /// The outcome of a finished script.
 #[derive(Debug)]
 pub struct ScriptOutput {
-    /// The interpreter, ready for the next call. `None` if it must not be reused, for example after running
-    /// out of memory.
+    /// The interpreter, ready for the next call. `None` if it must not be reused, for example because the
+    /// script has run out of memory.
     pub interpreter: Option<Interpreter>,
     /// The script's return value, or the error that ended it. The text of an `Err` begins with an error code
     /// (`ERR …`), as does the text of a [`Reply::Error`] that the script returns.
     pub result: Result<Reply, String>,
     /// The functions that a [library](ScriptCode::Library) has registered, sorted by name.
     pub functions: Vec<FunctionInfo>,
-    /// The first thousand lines that the script passed to `redis.log`.
+    /// The first 1,000 lines that the script passed to `redis.log`.
     pub logs: Vec<ScriptLogLine>,
 }
 
@@ -145,7 +145,7 @@ pub struct Interpreter {
 }
 
 impl Interpreter {
-    /// Creates an interpreter whose scripts see `version` as `redis.REDIS_VERSION`.
+    /// Creates an interpreter in which `redis.REDIS_VERSION` has the value `version`.
     ///
     /// A running script's memory counts against `budget`, except for the first 512 KiB, and the script ends
     /// with an error if the budget is exhausted. An idle interpreter uses none of the budget, and its heap is
@@ -216,7 +216,7 @@ enum State {
 impl ScriptExecution {
     /// Runs the script until it calls a command, pauses or ends.
     ///
-    /// If called again after [`ScriptStep::Done`], it returns an error result.
+    /// After [`ScriptStep::Done`], any further call returns another `Done` whose result is an error.
     pub fn resume(&mut self, input: ScriptInput) -> ScriptStep {
         let (mut interpreter, fiber_input) = match (mem::replace(&mut self.0, State::Finished), input) {
             (State::Prepared(interpreter, _), ScriptInput::Stop(text)) => {

@@ -1,9 +1,9 @@
 //! Lua scripts and functions, compatible with Redis 7: the runtime for `EVAL`, `EVALSHA` and `FCALL`.
 //!
-//! An [`Interpreter`] runs one script at a time, on its own stack. A script is suspended whenever it calls a
-//! command, and resumed with the reply. A long-running script also pauses periodically, so that other
-//! requests can run. The caller drives a script by calling [`ScriptExecution::resume`] in a loop. This crate
-//! never blocks, and executes no commands itself.
+//! An [`Interpreter`] is a coroutine with its own native stack, and runs one script at a time. A script is
+//! suspended whenever it calls a command, and is resumed with the reply. A long-running script also pauses
+//! periodically, so that other requests can run. The caller drives a script by calling
+//! [`ScriptExecution::resume`] in a loop. This crate never blocks, and executes no commands itself.
 //!
 //! ```
 //! use gyre_protocol::{MemoryBudget, Reply};
@@ -13,10 +13,10 @@
 //! let source = ScriptSource::new(*b"return redis.call('incr', KEYS[1]) + 1");
 //! let mut call = ScriptCall::new(ScriptCode::Script(source));
 //! call.keys = vec![b"counter".to_vec()];
-//! let mut running = interpreter.begin(call);
+//! let mut execution = interpreter.begin(call);
 //! let mut input = ScriptInput::Continue;
 //! let output = loop {
-//!     match running.resume(input) {
+//!     match execution.resume(input) {
 //!         ScriptStep::Command(command) => {
 //!             assert_eq!(command, [b"incr".to_vec(), b"counter".to_vec()]);
 //!             input = ScriptInput::Reply(Reply::Integer(41));

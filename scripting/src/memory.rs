@@ -28,8 +28,11 @@ const DOUBLING_BYTES_MAX: usize = 1 << 20;
 /// The limit that a script has reached.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum MemoryLimit {
+    /// The script's Lua heap would exceed [`MEMORY_BYTES_MAX`].
     Heap,
+    /// The script's buffers would exceed [`MEMORY_BYTES_MAX`] in total.
     Buffers,
+    /// The node's memory budget is exhausted.
     Budget,
 }
 
@@ -67,7 +70,8 @@ impl MemoryAccount {
         self.heap_bytes
     }
 
-    /// Sets the reservation for the heap to at least `total_bytes`.
+    /// Sets the reservation for the heap to `total_bytes`, rounded up to a multiple of
+    /// [`RESERVATION_STEP_BYTES`].
     pub(crate) fn grow_heap(&mut self, total_bytes: usize) -> Result<(), MemoryLimit> {
         if total_bytes > MEMORY_BYTES_MAX {
             return Err(MemoryLimit::Heap);
@@ -75,7 +79,8 @@ impl MemoryAccount {
         self.resize(total_bytes.next_multiple_of(RESERVATION_STEP_BYTES), self.buffer_bytes)
     }
 
-    /// Lowers the reservation for the heap to about `total_bytes`, if it is larger.
+    /// Lowers the reservation for the heap to `total_bytes`, rounded up to a multiple of
+    /// [`RESERVATION_STEP_BYTES`]. A reservation that is already smaller stays unchanged.
     pub(crate) fn shrink_heap(&mut self, total_bytes: usize) {
         self.shrink(
             self.heap_bytes.min(total_bytes.next_multiple_of(RESERVATION_STEP_BYTES)),
@@ -114,15 +119,16 @@ impl MemoryAccount {
     }
 }
 
-/// Memory outside of the Lua heap that counts against the running script until this value is dropped.
+/// A reservation of memory outside of the Lua heap. The memory counts against the running script's limit
+/// until the reservation is dropped.
 #[derive(Default)]
 pub(crate) struct BufferReservation {
     bytes: usize,
 }
 
 impl BufferReservation {
-    /// Reserves `bytes` additional bytes. Call this before allocating the memory. If the reservation fails,
-    /// the script is stopped.
+    /// Grows the reservation by `bytes`. Call this method before allocating that memory. If the memory is not
+    /// available, the script is stopped.
     pub(crate) fn grow(&mut self, bytes: usize) -> Result<(), NativeError> {
         Meter::current(|meter| meter.reserve_buffer(bytes))?;
         self.bytes += bytes;

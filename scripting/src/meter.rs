@@ -2,12 +2,13 @@
 //!
 //! The patched Lua interpreter (`native/gyre.h`) and the library functions written in Rust share two
 //! thread-local [`Counters`], which they decrement as they run: one for Lua instructions, and one for other
-//! work. When either counter drops below zero, the script *pauses*: the interpreter, which runs on its own
-//! stack, is suspended, and control returns to the *caller*, the code that drives the script. A pause does
-//! not touch the Lua state, so it is safe even in the middle of a garbage collection.
+//! work. When either counter drops below zero, the script *pauses*. The interpreter is a coroutine with its
+//! own stack, and a pause suspends that coroutine. Control then returns to the *caller*, which is the code
+//! that drives the script. A pause does not touch the Lua state, so it is safe even in the middle of a
+//! garbage collection.
 //!
-//! *Stopping* a script raises a Lua error, which is not safe at every point. So a stop takes effect only at
-//! the next instruction, or when a library function next checks whether the script has been stopped.
+//! *Stopping* a script raises a Lua error, which is safe only at certain points. So a stop takes effect only
+//! at the next instruction, or when a library function next checks whether the script has been stopped.
 //!
 //! This is the only module of the crate with unsafe code.
 
@@ -58,7 +59,7 @@ pub(crate) struct Meter<'a> {
     yielder: &'a Yielder<FiberInput, FiberOutput>,
     counters: &'static Counters,
     account: RefCell<MemoryAccount>,
-    /// Whether a script is running. It is false while the interpreter is being initialized, so that
+    /// Whether a script is running. This flag is false while the interpreter is being initialized, so that
     /// initialization never pauses.
     is_running: Cell<bool>,
     /// If the script has been stopped, the error reply that the client will receive.
@@ -68,7 +69,7 @@ pub(crate) struct Meter<'a> {
 }
 
 impl Meter<'_> {
-    /// Runs `body` with a meter installed for `lua`. Must be called on the stack that `yielder` belongs to.
+    /// Runs `body` with a meter installed for `lua`. Must be called inside the coroutine of `yielder`.
     pub(crate) fn install<T>(
         lua: &Lua,
         yielder: &Yielder<FiberInput, FiberOutput>,
@@ -110,7 +111,7 @@ impl Meter<'_> {
         // has not returned yet.
         #[expect(unsafe_code, reason = "C code and buffers cannot borrow the meter")]
         let meter = unsafe { meter.as_ref() };
-        action(meter.expect("only code on an interpreter's stack is metered"))
+        action(meter.expect("this code must run on an interpreter's stack"))
     }
 
     /// Starts metering a script. `now_ms` is the initial value of the script's `os.clock`.
@@ -172,9 +173,9 @@ impl Meter<'_> {
         if !self.is_running.get() {
             return;
         }
-        // The garbage collector may have freed memory that other scripts need, so shrink the reservation. Do
-        // not shrink it inside `with_reserved_heap` (where `is_protected` is false), because the memory
-        // reserved there is about to be allocated.
+        // The garbage collector may have freed memory that other scripts need, so shrink the reservation to
+        // at most twice the current heap size. Do not shrink it inside `with_reserved_heap` (where
+        // `is_protected` is false), because the memory reserved there is about to be allocated.
         if self.counters.is_protected.get() {
             self.account.borrow_mut().shrink_heap(self.lua.used_memory().saturating_mul(2));
             self.apply_heap_limit();
@@ -182,9 +183,9 @@ impl Meter<'_> {
         self.handle_input(self.suspend(FiberOutput::Pause));
     }
 
-    /// Acts on the `input` with which the caller has resumed the script. If `input` is a command's reply,
-    /// returns that reply, and if it is `Continue`, returns a null reply. For any other input, stops the
-    /// script and returns `None`.
+    /// Acts on the `input` with which the caller has resumed the script. Returns the reply for
+    /// [`FiberInput::Reply`], and a null reply for [`FiberInput::Continue`]. Any other input stops the
+    /// script, and the result is then `None`.
     fn handle_input(&self, input: FiberInput) -> Option<Reply> {
         match input {
             FiberInput::Reply(reply) => return Some(reply),
@@ -195,7 +196,7 @@ impl Meter<'_> {
         None
     }
 
-    /// Marks the script as stopped. `reason` becomes its error reply, unless it was already stopped.
+    /// Marks the script as stopped. `reason` becomes the error reply, unless the script was already stopped.
     fn stop(&self, reason: String) {
         self.stop_reason.borrow_mut().get_or_insert(reason);
         self.counters.is_stopped.set(true);
@@ -203,8 +204,8 @@ impl Meter<'_> {
         self.counters.work.set(PAUSE_WORK);
     }
 
-    /// Stops the script because it has reached `limit`. The script cannot catch this error with `pcall`. If
-    /// it could, its result would depend on how much of the memory budget other requests are using.
+    /// Stops the script because it has reached `limit`. The script cannot catch this error with `pcall`.
+    /// Otherwise the script's result would depend on how much of the memory budget other requests are using.
     fn stop_out_of_memory(&self, limit: MemoryLimit) -> NativeError {
         self.is_out_of_memory.set(true);
         self.stop(format!("ERR not enough memory: {limit}"));
@@ -277,7 +278,7 @@ impl Meter<'_> {
 
     /// Sets Lua's heap limit. Zero means no limit.
     fn set_lua_heap_limit(&self, bytes: usize) {
-        self.lua.set_memory_limit(bytes).expect("the state uses mlua's allocator");
+        self.lua.set_memory_limit(bytes).expect("the Lua state must use mlua's allocator");
     }
 }
 
@@ -297,8 +298,8 @@ impl Work {
         Self(gyre_thread_counters())
     }
 
-    /// Counts `units` of work, and pauses the script if it has done [`PAUSE_WORK`] units since the last
-    /// pause.
+    /// Counts `units` of work, and pauses the script if it has done [`WORK_BETWEEN_PAUSES`] units since the
+    /// last pause.
     #[inline]
     pub(crate) fn charge(self, units: usize) {
         let left = self.0.work.get().saturating_sub_unsigned(units);
@@ -316,13 +317,14 @@ impl Work {
         if self.0.is_stopped.get() { Err(NativeError::Stopped) } else { Ok(()) }
     }
 
-    /// Like [`Work::charge_checked`], for the work of copying or comparing `bytes` bytes.
+    /// Like [`Work::charge_and_check`], for the work of copying or comparing `bytes` bytes.
     #[inline]
     pub(crate) fn charge_bytes(self, bytes: usize) -> Result<(), NativeError> {
         self.charge_checked(1 + bytes / 16)
     }
 
-    /// The length of the longest prefix of `bytes` whose bytes all satisfy `predicate`.
+    /// The length of the longest prefix of `bytes` whose bytes all satisfy `predicate`. Counts the scan as
+    /// work.
     #[inline]
     pub(crate) fn prefix_len(
         self,
@@ -341,7 +343,8 @@ impl Work {
         Ok(length)
     }
 
-    /// The part of `bytes` before the first NUL byte, which is where a C string would end.
+    /// The part of `bytes` before the first NUL byte, which is where a C string would end. Counts the search
+    /// as work.
     pub(crate) fn until_nul(self, bytes: &[u8]) -> &[u8] {
         let length = memchr::memchr(0, bytes).unwrap_or(bytes.len());
         self.charge(length / 16);

@@ -135,6 +135,7 @@ fn pack_length(out: &mut Vec<u8>, length: usize, formats: &[(usize, u8)]) {
     out.extend(bytes.iter().skip(bytes.len() - count));
 }
 
+/// Appends `number` in the first of these formats that represents it exactly: integer, `f32` or `f64`.
 fn pack_number(out: &mut Vec<u8>, number: f64) {
     let integer = number::to_integer(number);
     let single = number::to_single(number);
@@ -165,8 +166,9 @@ fn pack_integer(out: &mut Vec<u8>, number: i64) {
     out.extend(number.to_be_bytes().iter().skip(8 - count));
 }
 
-/// Unpacks up to `limit` values starting at byte `offset`, and returns the offset of the next value (-1 at
-/// the end of the input), followed by the unpacked values. Without a limit, returns all values and no offset.
+/// Unpacks up to `limit` values, starting at byte `offset` of the input. The first result is the offset of
+/// the next value, or -1 if the input is used up. The other results are the unpacked values. If `limit` is
+/// `None`, the results are all values of the input, with no offset before them.
 fn unpack(args: &Arguments<'_>, limit: Option<i64>, offset: i64) -> Result<MultiValue, NativeError> {
     let text = args.text(1)?;
     let text = text.as_bytes();
@@ -222,7 +224,7 @@ impl<'a> Unpacker<'a> {
         Ok(taken)
     }
 
-    /// Reads a big-endian unsigned integer of `count` bytes.
+    /// Reads a big-endian unsigned integer of `byte_count` bytes.
     fn unsigned(&mut self, count: usize) -> Result<u64, NativeError> {
         Ok(self.take(count)?.iter().fold(0, |value, byte| value << 8 | u64::from(*byte)))
     }

@@ -23,10 +23,10 @@ const RAISE_MARKER: LightUserData = LightUserData(ptr::without_provenance_mut(1)
 /// The cost of passing one argument from Lua to Rust, in units of [`Work`].
 const ARGUMENT_WORK: usize = 20;
 
-/// Maximum number of stack frames that are searched to find the line of the script that caused an error.
+/// Maximum number of stack frames to search for the script's line number when an error is reported.
 const STACK_SEARCH_DEPTH_MAX: usize = 64;
 
-/// An error of a Rust function that a script has called.
+/// An error from a Rust function that a script has called.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum NativeError {
     /// An error message. It is raised as a Lua string, prefixed with the source location of the call.
@@ -49,12 +49,13 @@ impl NativeError {
         Self::Reply { text: format!("ERR {text}"), is_from_command: false }
     }
 
-    /// Converts the error to the Lua value to raise: a string, or a table with an `err` field.
+    /// Converts the error to the Lua value to raise: a string, or a table with an `err` field. Fails for
+    /// [`NativeError::Stopped`], and if there is no memory for the value.
     pub(crate) fn into_value(self, lua: &Lua) -> Result<Value, Self> {
         let (Self::Text(text) | Self::Reply { text, .. }) = &self else { return Err(self) };
-        // Reserve the memory in advance, so that `mlua` creates the value without a protected call
-        // (`lua_pcall`). Such a call would itself fail if the script has reached Lua's limit on nested C
-        // calls.
+        // Reserve the memory in advance, so that the allocation cannot fail. If it could fail, `mlua` would
+        // create the value inside a protected call (`lua_pcall`), and that call would itself fail if the
+        // script had reached Lua's limit on nested C calls.
         Meter::current(|meter| {
             meter.with_reserved_heap(text.len(), || {
                 if let Self::Reply { is_from_command, .. } = self {
@@ -205,6 +206,7 @@ impl<'a> Arguments<'a> {
         self.number(position).map(number::to_integer)
     }
 
+    /// Like [`Arguments::integer`], but returns `default` if the argument is absent or `nil`.
     pub(crate) fn optional_integer(&self, position: usize, default: i64) -> Result<i64, NativeError> {
         if self.get(position).is_nil() { Ok(default) } else { self.integer(position) }
     }
@@ -234,7 +236,8 @@ pub(crate) fn type_name(value: &Value) -> &'static str {
     }
 }
 
-/// Converts a string or a number to an error message. `None` for other types.
+/// Converts a Lua string or number to a Rust string of limited length, for example to use it as an error
+/// message. Returns `None` for other types.
 pub(crate) fn message_of(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(lossy_string(&text.as_bytes())),
@@ -251,7 +254,7 @@ pub(crate) fn truncated(bytes: &[u8]) -> &[u8] {
     bytes
 }
 
-/// `bytes` as the text of an error: [`truncated`], with invalid UTF-8 replaced.
+/// Converts at most the first [`MESSAGE_BYTES_MAX`] of `bytes` to a string, replacing invalid UTF-8.
 pub(crate) fn lossy_string(bytes: &[u8]) -> String {
     String::from_utf8_lossy(truncated(bytes)).into_owned()
 }

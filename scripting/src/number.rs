@@ -7,7 +7,7 @@ pub(crate) fn from_integer(number: i64) -> f64 {
     number as f64
 }
 
-/// Truncates `number` to an integer. NaN and out-of-range values give `i64::MIN`, as on x86-64.
+/// Truncates `number` to an integer. NaN and out-of-range values give `i64::MIN`, like a C cast on x86-64.
 #[expect(clippy::cast_possible_truncation, reason = "the range is checked first")]
 pub(crate) fn to_integer(number: f64) -> i64 {
     const LIMIT: f64 = 9_223_372_036_854_775_808.0;
@@ -85,7 +85,8 @@ pub(crate) fn parse_prefix(text: &[u8]) -> Option<(f64, usize)> {
     Some((value, end))
 }
 
-/// Parses the part after `0x`: digits, an optional fraction, and an optional binary exponent.
+/// Parses the part after `0x`: digits, an optional fraction, and an optional binary exponent. Returns the
+/// number and how many bytes of `text` it occupies.
 fn parse_hexadecimal(text: &[u8]) -> Option<(f64, usize)> {
     let (mut value, mut scale, mut has_digits, mut is_fraction, mut at) = (0.0, 0_i32, false, false, 0);
     while let Some(byte) = text.get(at) {
@@ -112,7 +113,7 @@ fn parse_hexadecimal(text: &[u8]) -> Option<(f64, usize)> {
     has_digits.then(|| (value * 2_f64.powi(scale), at))
 }
 
-/// Formats `number` like C's `%.{digits}g`.
+/// Formats `number` like C's `%g`, with `digits` significant digits.
 pub(crate) fn format(number: f64, digits: usize) -> String {
     if number.is_nan() {
         return if number.is_sign_negative() { "-nan" } else { "nan" }.to_string();

@@ -119,7 +119,8 @@ pub(crate) fn substitute(args: &Arguments<'_>) -> Result<MultiValue, NativeError
     Ok(MultiValue::from_vec(vec![Value::String(args.lua.create_string(&*out)?), Value::Integer(count)]))
 }
 
-/// Parses the third argument of `find` and `match`: the start position, counted from the end if negative.
+/// Parses the third argument of `find` and `match`, which is the 1-based start position, counted from the end
+/// of the subject if negative. Returns it as a 0-based offset in the subject.
 fn parse_start(args: &Arguments<'_>, length: usize) -> Result<usize, NativeError> {
     let start_argument = args.optional_integer(3, 1)?;
     let length = i64::try_from(length).unwrap_or(i64::MAX);
@@ -202,6 +203,7 @@ impl<'a> Matcher<'a> {
         outcome
     }
 
+    /// The body of [`Matcher::match_from`], without the depth check. Matches one pattern item per iteration.
     fn match_loop(&mut self, mut s: usize, mut p: usize) -> MatchResult {
         loop {
             self.work.charge_checked(1)?;
@@ -220,6 +222,8 @@ impl<'a> Matcher<'a> {
                     (s, p) = (end, p + 4);
                     continue;
                 }
+                // `%f[set]`, Lua's frontier pattern, matches where the previous byte is not in the set and
+                // the current byte is.
                 Some(b'%') if self.pattern_byte(p + 1) == Some(b'f') => {
                     if self.pattern_byte(p + 2) != Some(b'[') {
                         return Err(NativeError::new("missing '[' after '%f' in pattern"));
@@ -405,7 +409,7 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    /// Whether `byte` is in the set whose `[` is at pattern offset `p` and whose `]` is at offset `last`.
+    /// Whether `byte` is in the set whose `[` is at pattern offset `p` and whose `]` is at offset `set_end`.
     fn in_set(&self, byte: u8, mut p: usize, last: usize) -> bool {
         let result_if_found = self.pattern_byte(p + 1) != Some(b'^');
         if !result_if_found {
@@ -448,7 +452,7 @@ impl<'a> Matcher<'a> {
         Ok(Capture::Text(self.subject.get(from..to).unwrap_or_default()))
     }
 
-    /// The result of [`Matcher::captured`], converted to a Lua value.
+    /// The result of [`Matcher::get_capture`], converted to a Lua value.
     fn capture(&self, lua: &Lua, index: usize, start: usize, end: usize) -> Result<Value, NativeError> {
         self.work.charge_checked(20)?;
         Ok(match self.captured(index, start, end)? {
@@ -464,7 +468,8 @@ impl<'a> Matcher<'a> {
         ends.into_iter().chain(captures).collect()
     }
 
-    /// Appends the replacement `text`, expanding `%0` to `%9`.
+    /// Appends the replacement `text` to `out`. In `text`, `%0` stands for the whole match, which extends
+    /// from `start` to `end`, and `%1` through `%9` stand for the captures.
     fn expand(&self, text: &[u8], start: usize, end: usize, out: &mut Buffer) -> Result<(), NativeError> {
         let mut bytes = text.iter();
         while let Some(byte) = bytes.next() {
@@ -486,8 +491,8 @@ impl<'a> Matcher<'a> {
     }
 }
 
-/// Whether `byte` is in a character class such as `%a`, in the C locale. An uppercase letter negates its
-/// class, and any other character matches itself.
+/// Whether `byte` is in a character class such as `%a`, in the C locale. `class` is the character after the
+/// `%`. An uppercase letter, as in `%A`, negates the class. A character that names no class matches itself.
 fn matches_class(byte: u8, class: u8) -> bool {
     let is_member = match class.to_ascii_lowercase() {
         b'a' => byte.is_ascii_alphabetic(),

@@ -28,7 +28,8 @@ impl Random {
         i64::try_from(self.0 >> 17).unwrap_or(0)
     }
 
-    /// `math.random`: a fraction in [0, 1), or an integer between two bounds.
+    /// `math.random`. Without arguments, returns a fraction in [0, 1). Otherwise returns an integer between
+    /// the given bounds, both inclusive. The lower bound defaults to 1.
     pub(crate) fn number(&mut self, args: &Arguments<'_>) -> Result<f64, NativeError> {
         const MAX: i64 = i32::MAX as i64;
         let fraction = number::from_integer(self.next() % MAX) / number::from_integer(MAX);
@@ -51,7 +52,7 @@ mod tests {
     use crate::testing::eval_string;
 
     #[test]
-    fn numbers_lie_within_their_bounds() {
+    fn random_numbers_lie_within_the_requested_bounds() {
         assert_eq!(
             eval_string(
                 "for _ = 1, 1000 do

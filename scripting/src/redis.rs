@@ -1,5 +1,6 @@
 //! The Lua functions `redis.*` and `math.random`. Unlike the other library functions, they depend on the
-//! state of the running script, or send commands to the *caller*: the server code that drives the script.
+//! state of the running script, or send commands to the server. In this file, the *caller* is the server code
+//! that drives the script and executes its commands.
 
 use gyre_protocol::{Reply, Resp};
 use mlua::{Lua, MultiValue, Scope, Table, Value};
@@ -84,7 +85,7 @@ pub(crate) fn library<'scope, 'env>(
     Ok(table)
 }
 
-/// `math.random` and `math.randomseed`.
+/// Creates a table with the functions `math.random` and `math.randomseed`.
 pub(crate) fn math<'scope, 'env>(
     lua: &Lua,
     scope: &'scope Scope<'scope, 'env>,
@@ -167,8 +168,8 @@ fn log(run: &RunState<'_>, args: &Arguments<'_>) -> Result<Value, NativeError> {
     Ok(Value::Nil)
 }
 
-/// Sends the command in `args` to the caller, and returns the reply. `prefix`, if given, is inserted as an
-/// additional word before the command's name. An error reply becomes an `Err`.
+/// Sends the command in `args` to the caller, and returns the reply. An error reply becomes an `Err`. If
+/// `pseudo_command` is given (see [`ACL_CHECK_COMMAND`]), it is inserted before the command's name.
 fn call(run: &RunState<'_>, args: &Arguments<'_>, prefix: Option<&[u8]>) -> Result<Value, NativeError> {
     let reply = {
         let mut reservation = BufferReservation::default();
@@ -182,8 +183,8 @@ fn call(run: &RunState<'_>, args: &Arguments<'_>, prefix: Option<&[u8]>) -> Resu
         // Integers and nulls need no memory on the Lua heap, so nothing has to be reserved.
         return Ok(run.field_names.to_lua(args.lua, &reply, run.resp())?);
     }
-    // The Rust reply and its Lua copy both exist until the conversion ends, and other requests may run in the
-    // meantime, because the script can pause during the conversion. So reserve memory for both.
+    // Reserve memory for both the Rust reply and its Lua copy. Both exist until the conversion ends, and the
+    // script can pause during the conversion, so other requests may allocate from the budget in the meantime.
     let (bytes, mut reservation) = (reply_bytes(&reply), BufferReservation::default());
     reservation.grow(bytes)?;
     run.meter.with_reserved_heap(bytes, || Ok(run.field_names.to_lua(args.lua, &reply, run.resp())?))

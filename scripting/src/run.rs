@@ -81,7 +81,7 @@ impl<'y> RunState<'y> {
         self.chunk_name.get()
     }
 
-    /// `os.clock`, in seconds.
+    /// The current value of `os.clock`, in seconds.
     pub(crate) fn clock(&self) -> f64 {
         number::millis_to_seconds(self.meter.now_ms())
     }

@@ -50,6 +50,7 @@ impl ScriptFlags {
         self.0 & other.0 == other.0
     }
 
+    /// The union of both sets of flags.
     #[must_use]
     pub fn with(self, other: Self) -> Self {
         Self(self.0 | other.0)
@@ -188,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn script_errors_match_redis() {
+    fn errors_in_a_script_shebang_match_redis() {
         for (text, expected) in [
             ("#!lua", "Invalid script shebang"),
             ("#!not-lua\n", "Unexpected engine in script shebang: #!not-lua"),
@@ -201,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn library_errors_match_redis() {
+    fn errors_in_a_library_shebang_match_redis() {
         assert_eq!(parse_library(b"#!LUA name=lib_1\nx").unwrap().name, "lib_1");
         for (text, expected) in [
             ("return 1", "Missing library metadata"),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use sha1::{Digest as _, Sha1};
 
-/// Maximum size of a script, in bytes. The limit keeps the 32-bit counters in Lua 5.1's lexer from
+/// Maximum size of a script's text, in bytes. The limit keeps the 32-bit counters in Lua 5.1's lexer from
 /// overflowing (CVE-2025-46819).
 pub const TEXT_BYTES_MAX: usize = 16 << 20;
 

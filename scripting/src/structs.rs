@@ -20,10 +20,11 @@ pub(crate) fn library(lua: &Lua) -> mlua::Result<Table> {
     Ok(table)
 }
 
-/// One item of a format string, such as `i4`: its letter, and the number of bytes that it takes in the packed
-/// data.
+/// One item of a format string, such as `i4` or `>`.
 struct Item {
+    /// The character that starts the item and determines its type.
     letter: u8,
+    /// The number of bytes that the item takes in the packed data.
     bytes: usize,
     /// Padding bytes before the item, for alignment.
     padding: usize,
@@ -76,7 +77,7 @@ impl<'a> FormatParser<'a> {
     }
 
     /// Applies an item that packs no value. `<` and `>` set the byte order, `!` sets the alignment, and a
-    /// space is ignored. Any other letter is an error.
+    /// space is ignored. Any other character is an error.
     fn apply_option(&mut self, letter: u8, args: &Arguments<'_>) -> Result<(), NativeError> {
         match letter {
             b' ' => {}
@@ -94,7 +95,7 @@ impl<'a> FormatParser<'a> {
         Ok(())
     }
 
-    /// Parses the decimal number that follows an item's letter. Returns `default` if there is none.
+    /// Parses the decimal number that follows an item's specifier. Returns `default` if there is none.
     fn number(&mut self, default: usize) -> Result<usize, NativeError> {
         let digits = self.work.prefix_len(self.rest, |byte| byte.is_ascii_digit())?;
         if digits == 0 {
@@ -139,7 +140,7 @@ fn pack(args: &Arguments<'_>) -> Result<Value, NativeError> {
                 arg_position += 1;
                 let text = text.as_bytes();
                 let bytes = if bytes == 0 { text.len() } else { bytes };
-                // As in Redis, the error reports the position after that of the string argument.
+                // As in Redis, the error message is off by one: it names the argument after the string.
                 buffer.extend(
                     text.get(..bytes).ok_or_else(|| args.bad_argument(arg_position, "string too short"))?,
                 )?;

@@ -52,7 +52,7 @@ pub(crate) fn eval_string(script: &str) -> String {
     }
 }
 
-/// Runs `script`, which must fail, and returns its error without the suffix
+/// Runs `script`, which must fail, and returns its error message without the suffix
 /// ` script: <SHA-1>, on <location>`.
 pub(crate) fn eval_error(script: &str) -> String {
     let text = eval(script).unwrap_err();

@@ -8,7 +8,8 @@ use crate::native::lossy_string;
 use crate::number;
 
 /// The names of the table fields that identify reply types in Lua, such as `ok` in `{ok = "OK"}`. Each
-/// interpreter creates these Lua strings only once.
+/// interpreter creates these Lua strings only once. The conversion functions are methods of this struct,
+/// because they need the names.
 pub(crate) struct FieldNames {
     pub(crate) ok: LuaString,
     pub(crate) err: LuaString,
@@ -208,7 +209,7 @@ mod tests {
     use super::error_text;
 
     #[test]
-    fn errors_get_a_code_when_they_have_none() {
+    fn an_error_without_a_code_is_prefixed_with_err() {
         for (input, expected) in [
             ("-MY_ERR custom msg", "MY_ERR custom msg"),
             ("MY_ERR custom msg", "MY_ERR custom msg"),

@@ -43,8 +43,8 @@ pub fn start(node: &Arc<Node>) -> io::Result<Handle> {
 }
 
 impl TlsHandshaker {
-    /// Creates a handshaker that runs on `runtime`. `acceptor` selects the listener's TLS acceptor from the
-    /// current credentials.
+    /// Creates a handshaker that runs on `runtime`. `select_acceptor` selects the listener's TLS acceptor
+    /// from the current credentials.
     pub fn new(
         node: &Arc<Node>,
         runtime: &Handle,
@@ -98,7 +98,7 @@ fn log_failure(error: &io::Error, from: SocketAddr, log_limiter: &Mutex<LogLimit
             format!("the handshake took longer than {} s", HANDSHAKE_TIMEOUT.as_secs())
         }
         // Port scanners and TCP health checks constantly connect and disconnect without a handshake, so this
-        // case does not deserve a warning.
+        // case is logged only at debug level.
         _ if error.kind() == io::ErrorKind::UnexpectedEof => {
             return tracing::debug!(%from, "a connection was closed during its TLS handshake");
         }

@@ -27,9 +27,9 @@ pub fn is_rejected_by_max_data(node: &Node, command: &Command) -> bool {
     node.is_over_max_data.load(Ordering::Relaxed) && command.flags.contains("denyoom")
 }
 
-/// Explains to a client why this node has not loaded the ACL users yet, and therefore serves no requests. The
-/// text may be sent to unauthenticated clients, because `/healthz` reveals the same information without
-/// authentication.
+/// The reason why this node has not loaded the ACL users yet. Until it has, it rejects requests with this
+/// text. It is safe to send the text to unauthenticated clients, because `/healthz` reveals the same
+/// information without authentication.
 pub fn users_not_loaded_reason(node: &Node) -> String {
     if node.is_bootstrapped() {
         "this node has not loaded the ACL users yet: too few other nodes are reachable".into()
@@ -58,7 +58,8 @@ impl SessionSettings {
         self.user = user;
     }
 
-    /// Puts the connection in the state of a client that has sent no credentials.
+    /// Puts the connection in the state of a client that has sent no credentials: logged in as `default` if
+    /// that user needs no password, and unauthenticated otherwise.
     pub fn log_in_anonymously(&mut self, users: &Users, config: &Config) {
         match users.anonymous(config) {
             Some(user) => self.log_in(user),
@@ -81,10 +82,10 @@ impl SessionSettings {
         table::resolve(request.args()).is_ok_and(|select| self.user.check(select, request.args()).is_ok())
     }
 
-    /// Whether the user may still use the selected database. Database 0 needs no permission. For any other
-    /// database, the permission to select it is checked only if the connection's current user is the one that
-    /// ran the `SELECT`. As in Redis, a client that runs `SELECT` and then logs in as another user may keep
-    /// using the database, even if the new user may not select it.
+    /// Whether the connection may keep using the selected database. Database 0 needs no permission. For any
+    /// other database, the user that ran the `SELECT` must still be permitted to select it. If the client has
+    /// logged in as another user since the `SELECT`, nothing is checked: as in Redis, the client keeps the
+    /// database even if the new user may not select it.
     fn may_use_database(&self) -> bool {
         self.db == 0 || self.selected_by != Some(self.user.id) || self.may_select(self.db)
     }

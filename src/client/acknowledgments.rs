@@ -16,8 +16,8 @@ use crate::worker::node::Node;
 
 /// Up to this many pending receipts are stored separately. Each further receipt is merged with the latest
 /// stored receipt of the same ledger, if there is one. The merged receipt names a range of ledger entries,
-/// which also includes any writes that other connections made in between. Its count can therefore be too low,
-/// but never too high.
+/// and its count is the lowest count in that range. The range also includes any writes that other connections
+/// made in between, so the count can be too low, but never too high.
 const SEPARATE_RECEIPTS_MAX: usize = 64;
 /// The maximum number of pending receipts. If this limit has been reached and a new receipt cannot be merged,
 /// the oldest receipt is evicted. The evicted receipt's acknowledgment count is kept, but can no longer be
@@ -25,7 +25,7 @@ const SEPARATE_RECEIPTS_MAX: usize = 64;
 const RECEIPTS_MAX: usize = 256;
 
 /// A set of receipts that takes bounded memory. Merging and evicting receipts never makes the set's
-/// [count](Self::count) overstate how many nodes have acknowledged any of the writes.
+/// [count](Self::min_acked) overstate how many nodes have acknowledged any of the writes.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Acknowledgments {
     /// The lowest acknowledgment count among the receipts that can no longer be refreshed.
@@ -56,8 +56,8 @@ impl Acknowledgments {
         self.final_count = Some(self.final_count.map_or(acked, |final_count| final_count.min(acked)));
     }
 
-    /// The pending receipts, preceded by one receipt with `final_count`, if that is set. Together they cover
-    /// all writes that were added.
+    /// Receipts that together cover all writes that were added: one finalized receipt with the count
+    /// `finalized_min_acked`, if that field is set, followed by the pending receipts.
     pub fn receipts(&self) -> impl Iterator<Item = Receipt> {
         self.final_count.map(Receipt::finalized).into_iter().chain(self.pending.iter().copied())
     }
@@ -77,7 +77,7 @@ impl Acknowledgments {
         self.receipts().filter(|receipt| receipt.ledger() == Some(ledger)).collect()
     }
 
-    /// Replaces the receipts in `old` by their `refreshed` versions.
+    /// Removes the receipts in `old` from this set, and adds their `refreshed` versions.
     pub fn replace(&mut self, old: &Acknowledgments, refreshed: &Acknowledgments) {
         self.pending.retain(|receipt| !old.pending.contains(receipt));
         refreshed.receipts().for_each(|receipt| self.add(receipt));
@@ -161,14 +161,14 @@ mod tests {
     }
 
     #[test]
-    fn a_receipt_that_is_evicted_still_limits_the_count() {
+    fn an_evicted_receipt_is_still_included_in_the_minimum_count() {
         let all: Acknowledgments =
             (0..1_000).map(|node| pending(if node == 0 { 1 } else { 2 }, node, 0)).collect();
         assert_eq!((all.pending.len(), all.count()), (RECEIPTS_MAX, Some(1)));
     }
 
     #[test]
-    fn the_count_is_the_minimum_over_all_ledgers_as_their_receipts_are_refreshed() {
+    fn the_count_remains_the_minimum_over_all_ledgers_after_each_refresh() {
         let mut all: Acknowledgments = [pending(1, 1, 0), pending(2, 2, 0)].into_iter().collect();
         let complete = Acknowledgments::from_iter([Receipt::finalized(3)]);
         all.replace(&all.of_ledger(ledger(1)), &complete);

@@ -17,8 +17,8 @@ use crate::worker::Tick;
 /// A batch accepts no further commands once its encoded commands have reached this size.
 const BATCH_BYTES_MAX: usize = 16 << 10;
 
-/// Commands that have entered the session's [pipeline](crate::client::pipeline), which keeps their replies in
-/// order, but have not been passed to the coordinator yet.
+/// Commands that have not been passed to the coordinator yet. They have already entered the session's
+/// [pipeline](crate::client::pipeline), which keeps their replies in order.
 pub struct CommandBatch {
     db: u8,
     key: Vec<u8>,
@@ -79,8 +79,9 @@ impl Session {
         tick.core.read_modify_write(tick.shell, tick.now, self.tag(first_sequence), key, &rmw, levels);
     }
 
-    /// Removes the in-flight batch that starts at `first_sequence`, and returns its number of commands. Only
-    /// batches of several commands are recorded, so the result is 1 if there is no such entry.
+    /// Removes the batch that starts at `first_sequence` from `batches_in_flight`, and returns its number of
+    /// commands. That list holds only batches of several commands, so the result is 1 if the batch is not
+    /// listed.
     pub(super) fn take_batch_size(&mut self, first_sequence: u32) -> u16 {
         let index = self.batches_in_flight.iter().position(|&(start, _)| start == first_sequence);
         index.map_or(1, |index| self.batches_in_flight.swap_remove(index).1)

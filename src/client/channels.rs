@@ -5,7 +5,7 @@
 //! Each node *announces* to these replicas how many of its clients subscribe to the channel. A published
 //! message goes to one replica of its channel, which forwards it to each node that has subscribers. On such a
 //! node, each worker with subscribers receives the message once, encoded in RESP3, and writes it to the
-//! subscribers' connections. A `handle` identifies one such connection on this node.
+//! subscribers' connections. A `handle` is the [`ClientId`] that identifies one such connection on this node.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -44,8 +44,7 @@ const QUEUED_BYTES_MAX: usize = 64 << 20;
 /// In one iteration of its event loop, a worker delivers about this many bytes to its clients, and then
 /// flushes their sockets.
 const DELIVERY_BYTES_PER_TICK: usize = 1 << 20;
-/// The estimated number of bytes for the framing and bookkeeping of a message. It is added to the message's
-/// length wherever the message's size is estimated.
+/// The estimated number of bytes that a message needs for framing and bookkeeping, in addition to its length.
 const MESSAGE_OVERHEAD_BYTES: usize = 256;
 /// The interval at which a waiting publisher checks the queues again.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -80,7 +79,7 @@ impl Delivery {
 }
 
 impl DeliveryQueues {
-    /// Creates empty queues for `workers` workers.
+    /// Creates one empty queue per worker.
     pub fn new(workers: usize) -> DeliveryQueues {
         let queues = (0..workers).map(|_| Mutex::default()).collect();
         DeliveryQueues { queues, bytes: AtomicUsize::new(0), dropped: AtomicU64::new(0) }
@@ -106,8 +105,8 @@ impl DeliveryQueues {
         self.dropped.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Appends `delivery` to the queue of worker `index`, or drops it if the queues are full. Returns whether
-    /// the caller must wake the worker.
+    /// Appends `delivery` to the queue of the given worker, or drops it if the queues are full. Returns
+    /// whether the caller must wake the worker.
     fn push(&self, index: usize, delivery: Delivery) -> bool {
         let (Some(queue), bytes) = (self.queues.get(index), delivery.bytes()) else { return false };
         // If all queues are empty, accept even a message that is larger than the limit.
@@ -122,8 +121,8 @@ impl DeliveryQueues {
         !std::mem::replace(&mut queue.is_draining, true)
     }
 
-    /// Removes and returns the next batch of deliveries for worker `index`. An empty batch tells the worker
-    /// to stop draining its queue until it is woken again.
+    /// Removes and returns the next batch of deliveries for the given worker. An empty batch tells the
+    /// worker to stop draining its queue until it is woken again.
     fn pop_batch(&self, index: usize) -> Vec<Delivery> {
         let Some(queue) = self.queues.get(index) else { return Vec::new() };
         let (mut batch, mut bytes, queue) = (Vec::new(), 0, &mut *queue.lock());
@@ -167,8 +166,8 @@ pub async fn publish(
     }
 }
 
-/// The number of clients that would receive a message published to `channel`. If this node has to ask a
-/// replica of the channel, the number excludes pattern subscribers.
+/// The number of clients that would receive a message published to `channel`. Unlike [`subscriber_count`],
+/// this includes pattern subscribers, except when this node has to ask a replica of the channel.
 pub async fn receiver_count(
     worker: &Rc<Worker>,
     shared: &SharedState,
@@ -223,9 +222,9 @@ async fn fan_out(
     (kind, channel): (SubscriptionKind, &[u8]),
     message: &[u8],
 ) -> u64 {
-    // Whatever the message's size, wait for room in the send queues to peers as if it were a large request.
-    // The queue size at which requests must wait is much lower for large requests than for small ones.
-    // Publishers therefore cannot fill a queue so far that ordinary reads and writes have to wait.
+    // Treat every message as a large request when waiting for capacity in the send queues to peers. Large
+    // requests start to wait at a much lower queue size than small ones. Publishers therefore cannot fill a
+    // queue to the point where ordinary reads and writes have to wait.
     worker.wait_for_send_capacity(LARGE_REQUEST_BYTES).await;
     let Recipients { clients, nodes, local } = shared.channels.lock().recipients(kind, channel);
     queue_for_local_subscribers(worker, shared, local, (kind, channel), message);
@@ -275,7 +274,7 @@ pub async fn query_nodes(
     }
 }
 
-/// The number of subscribers of channel `name` in the whole cluster.
+/// The number of subscribers of channel `name` in the whole cluster, without pattern subscribers.
 pub async fn subscriber_count(
     worker: &Rc<Worker>,
     shared: &SharedState,
@@ -367,7 +366,7 @@ pub fn subscription_reply(event: &str, name: Option<&[u8]>, subscriptions: usize
 
 /// Announces a change in how many of this worker's clients subscribe to the channel or pattern `name`.
 /// `change` is the difference from the previous number. The announcement goes to the channel's replicas or,
-/// for a pattern, to all peers. Returns those nodes.
+/// for a pattern, to all peers. Returns the nodes to which it was addressed.
 pub fn announce_subscription_change(
     tick: &mut Tick<'_>,
     shared: &SharedState,
@@ -437,9 +436,9 @@ impl Connections {
         });
     }
 
-    /// Checks whether the ring has changed since this worker last announced its subscriptions. If so, makes
-    /// the subscription table route by the new ring, and announces all subscriptions of this worker to every
-    /// peer again.
+    /// Checks whether the ring has changed since this worker last announced its subscriptions. If so,
+    /// switches the subscription table to the new ring, and announces all subscriptions of this worker to
+    /// every peer again.
     pub fn sync_with_ring(&self, tick: &mut Tick<'_>) {
         let node = tick.node;
         let topology = node.topology.load();
@@ -462,7 +461,7 @@ impl Connections {
 
     /// Waits until `nodes` have applied this worker's subscription announcements. Also waits for the peers
     /// that have not yet confirmed the announcements that followed the last ring change, because those peers
-    /// may still route messages by outdated subscriptions.
+    /// may still route messages according to outdated subscriptions.
     pub async fn confirm_subscriptions(&self, worker: &Rc<Worker>, mut nodes: BTreeSet<NodeId>) {
         nodes.extend(self.unconfirmed_peers.borrow().iter());
         if !nodes.is_empty() {
@@ -552,7 +551,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_queue_drops_messages_but_an_empty_one_accepts_any_size() {
+    fn a_full_queue_drops_messages_but_an_empty_queue_accepts_a_message_of_any_size() {
         let queues = DeliveryQueues::new(1);
         assert!(queues.push(0, delivery(QUEUED_BYTES_MAX * 2)) && queues.is_congested());
         assert!(!queues.push(0, delivery(1)));

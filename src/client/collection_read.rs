@@ -1,4 +1,4 @@
-//! The fast path for commands that only read one collection. Like [`GET`](super::fast_path::get), such a
+//! The fast path for read-only commands on a single collection. Like [`GET`](super::fast_path::get), such a
 //! command calls the coordinator directly instead of running in its own async task, and computes its reply
 //! from the record that the coordinator returns. A task is spawned only for a large collection that is not in
 //! memory.
@@ -29,7 +29,7 @@ pub struct CollectionRead {
     arguments: Arguments,
 }
 
-/// Starts a command that only reads one collection. Returns [`Dispatch::Blocked`] if the command must first
+/// Starts a read-only command on a single collection. Returns [`Dispatch::Blocked`] if the command must first
 /// wait for earlier commands of the same connection.
 pub fn run(FastPathRequest { session, command, args, tick }: FastPathRequest<'_, '_>) -> Option<Dispatch> {
     let (db, levels) = (session.settings.db, session.settings.levels);

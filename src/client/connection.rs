@@ -22,7 +22,8 @@ use crate::config::Config;
 use crate::net::{SendProgress, SocketSender, StreamReader, StreamWriter};
 use crate::worker::Worker;
 
-/// How long a connection waits for room in the node's memory budget before its incoming request is rejected.
+/// How long a connection waits for free memory in the node's memory budget before the request that it is
+/// receiving is rejected.
 const MEMORY_WAIT_MAX: Duration = Duration::from_secs(5);
 /// The interval at which a waiting connection checks the budget again.
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -34,8 +35,8 @@ pub struct Connection {
     pub session: RefCell<Session>,
     /// Whether the connection is on the worker's list of connections that have output to flush.
     pub dirty: Cell<bool>,
-    /// Whether the connection is on the worker's list of connections whose next request is waiting for room
-    /// in the send queues to peers.
+    /// Whether the connection is on the worker's list of connections whose next request is waiting for free
+    /// space in the send queues to peers.
     pub is_waiting_for_peers: Cell<bool>,
     sender: SocketSender,
     reader_wakeup: Notify,
@@ -130,8 +131,8 @@ impl Connection {
         }
     }
 
-    /// Whether the last send left output behind, in which case the connection is waiting for its socket to
-    /// become writable.
+    /// Whether the socket did not accept all of the output in the last send, in which case the connection is
+    /// waiting for its socket to become writable.
     pub fn is_socket_full(&self) -> bool {
         self.sender.is_blocked.get() && !self.is_closed()
     }
@@ -171,7 +172,8 @@ impl Connection {
     /// Whether the read task should read more from the client now.
     pub fn accepts_input(&self, config: &Config) -> bool {
         let session = self.session.borrow();
-        // While a request of an unauthenticated client is waiting to start, no further input is buffered.
+        // If the client is unauthenticated, no further input is buffered while one of its requests is waiting
+        // to start.
         let is_unauthenticated = session.settings.auth_state == AuthState::Unauthenticated;
         session.accepts_input(if is_unauthenticated { 0 } else { config.client_query_buffer_limit })
     }
@@ -204,7 +206,7 @@ pub async fn serve(worker: Rc<Worker>, connection: Rc<Connection>, mut reader: S
         }
         if !wait_for_memory(&worker, &connection).await {
             // The request is rejected with an out-of-memory error. But if the client's earlier requests are
-            // still waiting to start, the client may be stuck in a write to its socket, trying to send more
+            // still waiting to start, the client may be blocked in a write to its socket, trying to send more
             // requests, and would then never read that error. Close the connection at once in that case.
             if connection.session.borrow().is_waiting() {
                 connection.close();

@@ -1,7 +1,8 @@
 //! A worker's table of connections. When a connection asks the worker's coordinator to start an operation,
 //! such as a read or a write, it attaches a *tag* to the operation. The tag consists of the connection's
 //! index in this table and the command's sequence number on that connection. The coordinator returns the tag
-//! with the operation's result (its *outcome*), which is how the result finds its way back to the command.
+//! with the operation's result (its *outcome*), so that the worker can deliver the result to the right
+//! command.
 //!
 //! An outcome may arrive after its connection has closed and another connection has reused the index. The new
 //! connection therefore continues the sequence numbers of the old one, so that a late outcome never matches a
@@ -41,8 +42,8 @@ impl<T> ConnectionTable<T> {
         self.entries.get(index as usize).map(Rc::clone)
     }
 
-    /// Frees `index` if `value` is its current entry. The next entry at that index numbers its commands from
-    /// `next_sequence`.
+    /// Frees `index` if `connection` is still the entry at that index. The next connection at that index will
+    /// use `next_sequence` as the sequence number of its first command.
     pub fn remove(&mut self, index: u32, value: &T, next_sequence: u32) {
         let index = index as usize;
         if self.entries.get(index).is_some_and(|current| std::ptr::eq(&**current, value)) {

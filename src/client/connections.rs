@@ -67,13 +67,13 @@ pub struct Connections {
     /// The peers to which this worker has resent the full list of its clients' subscriptions, and which have
     /// not yet confirmed that they have applied that list.
     pub(super) unconfirmed_peers: RefCell<BTreeSet<NodeId>>,
-    /// Indexes of the connections whose next request is waiting for room in the send queues to peers, in FIFO
-    /// order.
+    /// Indexes of the connections whose next request is waiting for free space in the send queues to peers,
+    /// in FIFO order.
     waiting_for_peers: RefCell<Vec<u32>>,
 }
 
 impl Connections {
-    /// Creates an empty set of connections for the worker whose index is `worker`.
+    /// Creates an empty set of connections for the worker with index `worker_index`.
     pub fn new(worker: usize, shared: Arc<SharedState>) -> Rc<Connections> {
         Rc::new(Connections {
             metrics: shared.metrics.worker(worker),
@@ -126,7 +126,7 @@ impl Connections {
 
     /// Delivers the reply of a command that ran as a task to the connection at `index`. `sequence` is the
     /// command's sequence number on that connection. `invalidations` are sent after the reply: they name keys
-    /// that the command has read but that the client must not keep in its client-side cache.
+    /// that the command has read, but whose values the client must not keep in its client-side cache.
     pub fn complete_reply(
         &self,
         worker: &Rc<Worker>,
@@ -152,8 +152,8 @@ impl Connections {
     }
 
     /// Schedules the connection at `index` to process requests again before the event-loop iteration ends.
-    /// That happens in the final phase of the iteration (the *tick end*). If that phase may not have been
-    /// scheduled yet, the caller must also call [`Worker::schedule_tick_end`].
+    /// The requests are processed in the final phase of the iteration (the *tick end*). Unless the caller
+    /// knows that this phase is already scheduled, it must also call [`Worker::schedule_tick_end`].
     pub fn resume_later(&self, index: u32) {
         self.resumable.borrow_mut().push(index);
     }
@@ -165,9 +165,10 @@ impl Connections {
     }
 
     /// Schedules a flush of the invalidation messages (for client-side caching) that were just added to the
-    /// output of `connection`. If the output that the client has not read exceeds the memory budget, closes
-    /// the connection instead, because delaying or dropping an invalidation would leave a stale entry in the
-    /// client's cache. Closing is safe, because a client discards its cache when its connection closes.
+    /// output of `connection`. If the connection's unsent output exceeds the memory budget, closes the
+    /// connection instead. The alternative, delaying or dropping an invalidation, would leave a stale entry
+    /// in the client's cache. Closing is safe, because a client discards its cache when its connection
+    /// closes.
     fn flush_invalidations(&self, connection: &Connection, session: &mut Session) {
         if session.pipeline.is_over_budget() {
             tracing::warn!(
@@ -447,6 +448,7 @@ impl Clients for Connections {
                 connection.flush(worker);
             }
         }
+        // Keep the emptied vector, to reuse its allocation.
         let dirty_now = &mut *self.dirty.borrow_mut();
         if dirty_now.is_empty() {
             *dirty_now = dirty;

@@ -17,12 +17,14 @@ use crate::client::table::Command;
 use crate::worker::Tick;
 use crate::worker::shell::LocalReadResult;
 
-/// A session's next request. A fast-path handler starts the request, or returns `Dispatch::Blocked` if the
-/// request must wait for earlier commands of the connection.
+/// A session's next request, together with the state that is needed to start it. A fast-path handler starts
+/// the request, or returns `Dispatch::Blocked` if the request must wait for earlier commands of the
+/// connection.
 pub struct FastPathRequest<'r, 't> {
     pub session: &'r mut Session,
     pub command: &'static Command,
     pub args: Args<'r>,
+    /// Gives access to the worker's coordinator (`tick.core`) and to the shell that performs its I/O.
     pub tick: &'r mut Tick<'t>,
 }
 

@@ -22,11 +22,12 @@ const READ_ENTRY_BYTES: usize = 256;
 /// Each byte of a key name beyond this length is charged an extra [`LONG_NAME_COST_FACTOR`] bytes. The reason
 /// is that a commit copies the name many times: into messages, intents, rows, RocksDB index blocks and hints.
 /// All of those copies are made on the worker's event loop, where they delay other clients. A long value is
-/// not copied in that way, so it needs no extra charge.
+/// not copied that many times, so it needs no extra charge.
 const SHORT_NAME_BYTES_MAX: usize = 1 << 10;
 const LONG_NAME_COST_FACTOR: usize = 32;
 
-/// The memory that one command or one transaction holds. Dropping it returns that memory to the budget.
+/// The memory that one command or one transaction holds. Dropping the footprint returns that memory to the
+/// budget.
 #[derive(Default)]
 pub struct Footprint(RefCell<Usage>);
 
@@ -36,7 +37,8 @@ struct Usage {
     /// [`Usage::charged_bytes`] exceeds [`UNCOUNTED_BYTES`], so that small requests do not contend for the
     /// budget, which all threads share.
     reservation: Option<Reservation>,
-    /// The size of the keys and records that were read, excluding the records in `cached_bytes`.
+    /// The size of the keys and records that were read, excluding the records that are counted in
+    /// `cached_bytes`.
     read_bytes: usize,
     /// The size of the collections that were read and are assumed to share their memory with the row cache,
     /// because this node is one of their replicas. They are not charged to the budget. This size never
@@ -67,10 +69,10 @@ impl Footprint {
     }
 
     /// The footprint for expanding `source_bytes` of stored data into a value of `value_bytes`, as happens
-    /// with a compressed payload or with a sparse string (one whose runs of zeros are not stored). The bytes
-    /// by which the data grows are charged twice, like most produced values (see [`Usage::charged_bytes`]).
-    /// The exception for the largest value, which is charged only once, does not apply to them, because it
-    /// would let a tiny request on a tiny stored value allocate nearly the whole budget.
+    /// with a compressed payload or with a sparse string (one whose runs of zeros are not stored). The growth
+    /// in size is charged twice, like most produced values (see [`Usage::charged_bytes`]). Normally a
+    /// command's largest value is charged only once, but that discount is not given here, because it would
+    /// let a tiny request on a tiny stored value allocate nearly the whole budget.
     ///
     /// # Errors
     /// The same as for [`Footprint::add_value`].
@@ -141,9 +143,9 @@ impl Usage {
 }
 
 /// Returns `error`, which reports an exceeded limit, and aborts the transaction of `cx` if there is one.
-/// Other errors do not abort a transaction. But Redis has no such limits, so applications that were written
-/// for Redis do not expect a transaction to commit some of its writes while another write fails because of a
-/// limit.
+/// Other errors do not abort a transaction. An exceeded limit is treated differently because Redis has no
+/// such limits: applications that were written for Redis do not expect a transaction to commit some of its
+/// writes while another of its writes fails because of a limit.
 pub fn abort_with_limit_error(cx: &CommandContext, error: CommandError) -> CommandError {
     if let Some(transaction) = cx.transaction() {
         transaction.abort(&error);

@@ -66,7 +66,7 @@ struct HealthInputs {
     store_failure: Option<String>,
     /// Whether the node has compared its clock with its peers' clocks, and may therefore assign versions.
     is_clock_trusted: bool,
-    /// Whether the node has yet to load the ACL users.
+    /// Whether the node has not loaded the ACL users yet.
     lacks_users: bool,
     coverage: Coverage,
     /// Addresses of the members that are down or unresponsive.
@@ -164,8 +164,8 @@ mod tests {
 
     use super::*;
 
-    /// Inputs in which `majority` slots have a quorum, and `redundant` slots would still have one if another
-    /// replica failed.
+    /// Inputs in which `slots_with_quorum` slots have a quorum, and `slots_with_redundancy` slots would still
+    /// have one if another replica failed.
     fn inputs(majority: u32, redundant: u32) -> HealthInputs {
         let coverage = Coverage { assigned: u32::from(SLOTS), majority, redundant, ..Coverage::default() };
         HealthInputs { is_clock_trusted: true, coverage, ..HealthInputs::default() }

@@ -1,4 +1,4 @@
-//! Client connections: from request bytes to replies.
+//! Serves client connections: parses requests, executes their commands and sends the replies.
 //!
 //! A [`connection`] reads its socket and drives its [`session`], which parses requests and looks up each
 //! command in the command [`table`]. The table names the handler, which is either a function in [`commands`]

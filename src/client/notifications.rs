@@ -2,9 +2,9 @@
 //! command.
 //!
 //! Events are derived by reading each key before and after the command, so they describe actual changes,
-//! whatever the command's reply. If two commands change a key concurrently, the events of each command may
-//! also reflect the change that the other command made. The `expired` event of a key is published by the
-//! key's primary.
+//! regardless of what the command replies. If two commands change a key concurrently, the events of each
+//! command may also reflect the change that the other command made. The `expired` event of a key is published
+//! by the key's primary.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -30,8 +30,8 @@ use crate::worker::tick::blocking;
 /// The interval at which the store's index of expiry times is polled for keys that have just expired. It is
 /// short enough to find an expired key before the expiry sweeper removes it.
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The index of expiry times is not polled while neither keyspace notifications nor client-side caching needs
-/// to know about expired keys. During that time, the node checks at this interval whether polling has become
+/// The index of expiry times is polled only while keyspace notifications or client-side caching need to know
+/// about expired keys. At all other times, the node checks at this interval whether polling has become
 /// necessary.
 const EXPIRY_POLL_INTERVAL_IDLE: Duration = Duration::from_secs(1);
 /// The event for a new consumer in a stream's consumer group.
@@ -139,6 +139,9 @@ impl WrittenKey {
             return Vec::new();
         }
         let expiry = after.expiry(now);
+        // If a command deletes a collection by removing its last element, the command's own event is
+        // published before `del`. A command such as SINTERSTORE, which replaces the whole key, causes only
+        // `del`.
         let removes_elements = matches!(self.class, 'h' | 'l' | 's' | 'z') && !self.event.ends_with("store");
         let mut events = Vec::new();
         if !existed {
@@ -195,7 +198,8 @@ pub async fn run_and_notify(
     reply
 }
 
-/// The channel and payload of each message that announces `event`.
+/// The channel and payload of each message that announces `event`. The letters `K` and `E` of
+/// `notify-keyspace-events` enable the keyspace channel and the keyevent channel, respectively.
 fn event_messages(enabled: KeyEvents, (db, key): (u8, &[u8]), event: &str) -> Vec<(Vec<u8>, Vec<u8>)> {
     let by_key = [format!("__keyspace@{db}__:").as_bytes(), key].concat();
     let by_event = format!("__keyevent@{db}__:{event}").into_bytes();
@@ -376,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expired_key_is_reported_once_and_an_overwritten_or_deleted_key_is_not_reported() {
+    fn an_expired_key_is_reported_once_and_a_key_overwritten_or_deleted_before_its_expiry_is_not_reported() {
         let store = Store::in_memory();
         let write = |key: &[u8], clock, value: Option<&'static [u8]>, expiry: Option<u64>| {
             let body = value.map_or(Body::Tombstone, Body::Value);

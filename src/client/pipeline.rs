@@ -20,19 +20,19 @@ use crate::client::table::Command;
 /// The maximum number of commands in flight on one connection.
 pub const IN_FLIGHT_MAX: usize = 256;
 /// The limit on a connection's reply memory: the size of its unsent replies, plus the expected size of the
-/// replies to its commands in flight. No further command starts while the limit is reached. So if a client
-/// sends all its requests before it reads any reply, the node buffers the requests that cannot start yet,
-/// rather than executing them all and buffering their replies.
+/// replies to its commands in flight. No further command starts while that sum is at or above the limit. So
+/// if a client sends all its requests before it reads any reply, the node buffers the requests that cannot
+/// start yet, rather than executing them all and buffering their replies.
 const REPLY_BYTES_MAX: usize = 4 << 20;
-/// The minimum estimate for a reply whose size is not known yet. Above this minimum, the estimate follows the
-/// sizes of the connection's recent replies.
+/// The minimum estimate for a reply whose size is not known yet. The estimate is higher if the connection's
+/// recent replies were larger.
 const EXPECTED_BYTES_MIN: usize = 64 << 10;
 /// The minimum expected size of a reply whose value must be read from disk. This minimum is higher than for
-/// other replies, because a value that is not served from memory may be a long string. [`REPLY_BYTES_MAX`]
-/// divided by this size is 16, so a connection has at most 16 disk reads in flight. That is the number of
-/// threads that a worker has for disk reads.
+/// other replies, because a value that is not served from memory may be a long string.
+/// [`REPLY_MEMORY_BYTES_MAX`] divided by this size is 16, so a connection has at most 16 disk reads in
+/// flight. That is the number of threads that a worker has for disk reads.
 const EXPECTED_DISK_READ_BYTES_MIN: usize = 256 << 10;
-/// The expected reply size on a new connection.
+/// The expected reply size on a new connection, which has no recent replies to base an estimate on.
 const INITIAL_EXPECTED_BYTES: usize = 1 << 20;
 
 /// This much of a connection's output does not count against the node's memory budget. Memory for further
@@ -49,8 +49,8 @@ const REPLY_TOO_LARGE: &str = "OOM the reply needs more memory than the node has
 const REPLY_DROPPED: &str = "ERR the command was executed, but its reply was dropped: it needs more memory than the node \
                              has left for requests in progress";
 
-/// Once the last output buffer (see [`Pipeline::tail`]) has reached this size, further replies go to a new
-/// buffer.
+/// Once the last output buffer (see [`Pipeline::last_buffer`]) has reached this size, further replies go to a
+/// new buffer.
 const TAIL_BYTES_MAX: usize = 16 << 20;
 /// If a pub/sub message has at least this size, all subscribers share one copy of it in memory. A shorter
 /// message is copied to each subscriber's output buffer.
@@ -68,11 +68,12 @@ pub enum Access {
     /// Writes the key without reading it. Such writes are ordered by their versions, so they may arrive in
     /// any order.
     BlindWrite,
-    /// Increments the key. The key's primary executes increments in the order in which they arrive.
+    /// Increments the key. Several increments of one key may be in flight together, because the key's primary
+    /// executes them in the order in which they arrive.
     Add,
     /// Any other read-modify-write. No other command of the connection runs on that key at the same time,
-    /// because a later request that is smaller could overtake this one on the way to the primary, and be
-    /// executed first.
+    /// because large requests travel more slowly than small ones: a later, smaller request could reach the
+    /// primary first, and be executed before this one.
     Rmw,
     /// Accesses several keys, no key, or all keys. It starts only after all earlier commands of the
     /// connection have completed, and all later commands wait until it has completed.
@@ -92,7 +93,8 @@ impl Access {
         }
     }
 
-    /// Whether a command with this access may start while `earlier` is in flight on the same key.
+    /// Whether a command with this access may start while a command with the access `earlier` is in flight on
+    /// the same key.
     fn may_overlap_with(self, earlier: Access) -> bool {
         self == earlier && matches!(self, Access::Read | Access::BlindWrite | Access::Add)
     }
@@ -130,9 +132,9 @@ pub struct Pipeline {
     /// The output buffer: the next reply bytes to send.
     pub out: Vec<u8>,
     /// The output that follows `out`. Each entry is a pair of a long string and a buffer with the replies
-    /// that follow that string. The string is a stored value, a pub/sub message or a large reply. It may
-    /// share its memory with a record or with the output of other subscribers, and is copied to `out` only
-    /// just before it is sent.
+    /// that follow that string. The string is a stored value, a pub/sub message or a large reply. The string
+    /// may share its memory with a record or with the output of other subscribers, and is not copied to `out`
+    /// until just before it is sent.
     shared_chunks: VecDeque<(Bytes, Vec<u8>)>,
     reply_slots: VecDeque<ReplySlot>,
     /// The sequence number of the first entry in `reply_slots`.
@@ -144,8 +146,8 @@ pub struct Pipeline {
     expected_bytes: usize,
     /// The share of the node's memory budget that the replies hold.
     memory: Reservation,
-    /// Whether the last attempt to reserve memory from the budget has failed. This flag is cleared at the
-    /// latest when the client has read all output.
+    /// Whether the last attempt to reserve memory from the budget has failed. The next successful reservation
+    /// clears this flag. That happens no later than when the client has read all output.
     is_over_budget: bool,
 }
 
@@ -229,7 +231,8 @@ impl Pipeline {
         self.memory.bytes() > 0
     }
 
-    /// Copies the next chunk of output from `shared_chunks` to `out`. Returns whether more remains.
+    /// Copies the next chunk of output from `queued_output` to `out`. Returns whether more output remains in
+    /// `queued_output`.
     pub fn refill_output(&mut self) -> bool {
         while self.out.len() < OUTPUT_CHUNK_BYTES
             && let Some((string, following)) = self.shared_chunks.front_mut()
@@ -290,7 +293,8 @@ impl Pipeline {
         sequence
     }
 
-    /// Marks the most recently started command as a disk read, whose reply may be large.
+    /// Marks the most recently started command as a disk read, and raises its expected reply size, because a
+    /// value on disk may be large.
     pub fn expect_disk_read(&mut self) {
         self.expect_reply_bytes(self.expected_bytes.max(EXPECTED_DISK_READ_BYTES_MIN));
         if let Some(pending) = self.reply_slots.back_mut().and_then(|slot| slot.pending.as_mut()) {
@@ -384,8 +388,8 @@ impl Pipeline {
         let mut reply = Vec::new();
         write(&mut reply);
         // `IN_FLIGHT_MAX` does not limit the number of immediate replies, so count the size of the
-        // `ReplySlot` as well as the size of the reply. Otherwise a huge number of tiny replies could pile
-        // up.
+        // `ReplySlot` as well as the size of the reply. Otherwise the slots of many tiny replies could use
+        // far more memory than the limit allows.
         let bytes = reply.len() + size_of::<ReplySlot>();
         self.reply_slot_bytes += bytes;
         self.reply_slots.push_back(ReplySlot { pending: None, bytes, reply });
@@ -402,9 +406,9 @@ impl Pipeline {
         self.reserve_for_output();
     }
 
-    /// Writes the RESP3-encoded pub/sub `message` in the protocol version `resp`. If `is_after_pending` is
-    /// set, the message is sent after the replies of all commands in flight. Otherwise it is sent ahead of
-    /// them.
+    /// Writes the RESP3-encoded pub/sub `message` in the protocol version `resp`. If
+    /// `follows_pending_replies` is set, the message is sent after the replies of all commands in flight.
+    /// Otherwise it is sent ahead of those replies.
     pub fn write_message(&mut self, message: &Bytes, resp: Resp, is_after_pending: bool) {
         // The RESP2 and RESP3 encodings differ only in their first byte.
         let type_byte = if resp == Resp::Three { b'>' } else { b'*' };

@@ -24,7 +24,7 @@ pub struct ClientEntry {
     /// The file descriptor number, for CLIENT LIST.
     pub descriptor: i32,
     pub connected_at: MonoMicros,
-    /// See [`ClientEntry::last_active`].
+    /// The time that [`ClientEntry::last_active`] returns, in monotonic microseconds.
     last_active_us: AtomicU64,
     /// The number of commands that the client has run.
     pub commands: AtomicU64,
@@ -33,14 +33,15 @@ pub struct ClientEntry {
     /// The [index](crate::client::table::Command::index) of the client's last command in the command table.
     pub last_command: AtomicUsize,
     /// The sizes of the connection's buffers. The connection's worker updates them once a second rather than
-    /// after each command, because updating them that often would slow down the commands.
+    /// after each command, because an update after each command would reduce throughput.
     pub buffers: Mutex<BufferSizes>,
     mailbox: Mailbox,
     /// The value by which other workers locate the connection on this node. It combines the index of the
     /// worker, the connection's index in that worker's table, and `id`.
     handle: OnceLock<ClientId>,
     killed: AtomicBool,
-    /// Unblocks the connection's blocking command, if it has one.
+    /// The channel through which `CLIENT UNBLOCK` interrupts the connection's blocking command, if there is
+    /// one.
     unblock: Mutex<Option<oneshot::Sender<UnblockReason>>>,
 }
 
@@ -169,16 +170,16 @@ pub struct ClientRegistry {
     pub permits: ClientPermits,
     next_id: AtomicU64,
     clients: Mutex<BTreeMap<u64, Arc<ClientEntry>>>,
-    /// Connections accepted since the node started.
+    /// The number of connections accepted since the node started.
     pub accepted: AtomicU64,
-    /// Connections rejected by `maxclients`.
+    /// The number of connections rejected because of `maxclients`.
     pub rejected: AtomicU64,
-    /// Connections closed because their unread output exceeded a limit.
+    /// The number of connections closed because their unread output exceeded a limit.
     pub overflowed: AtomicU64,
 }
 
 impl ClientRegistry {
-    /// Allocates a client ID, starting at 1.
+    /// Allocates a client ID. The first ID is 1.
     pub fn next_id(&self) -> u64 {
         self.next_id.fetch_add(1, Ordering::Relaxed) + 1
     }

@@ -1,6 +1,6 @@
-//! The RPCs that nodes send each other on behalf of clients, other than
-//! [transactions](super::transaction_request): blocking on a key, managing scripts, synchronizing ACL users,
-//! refreshing write receipts, and monitoring.
+//! The RPCs that nodes send each other on behalf of clients: blocking on a key, managing scripts,
+//! synchronizing ACL users, refreshing write receipts, and monitoring. Transactions that are forwarded to
+//! another node are handled in [a separate module](super::transaction_request).
 //!
 //! A client that blocks on a key, for example with `BLPOP`, waits in the key's *wait queue* on the key's
 //! primary.
@@ -36,8 +36,8 @@ use crate::worker::wait_queues::{WaitCondition, WaitQueueEntry};
 const QUEUE_WAIT_MAX: Duration = Duration::from_secs(1);
 /// The delay before the next attempt if the primary does not respond.
 const PRIMARY_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// A client of another node keeps its place in the wait queue after it has been woken, so that later clients
-/// do not overtake it while it retries its command. The client's node then cancels the wait. If no
+/// When a client of another node is woken, it keeps its place in the wait queue, so that later clients do not
+/// overtake it while it retries its command. After the retry, the client's node cancels the wait. If no
 /// cancellation arrives, for example because that node has crashed, the client loses its place after this
 /// time.
 const WOKEN_WAITER_GRACE: Duration = Duration::from_millis(50);
@@ -47,9 +47,10 @@ const WAIT: &[u8] = b"wait";
 const CANCEL_WAIT: &[u8] = b"cancel-wait";
 /// The name of the RPC that makes a node reload the ACL users.
 const REFRESH_USERS: &[u8] = b"refresh-users";
-/// The name of the RPC that fetches a node's copy of the ACL users. The reply is [`HAS_COPY`] followed by the
-/// record that holds the users, or is empty if the node has not loaded them.
+/// The name of the RPC that fetches a node's copy of the ACL users. The reply is [`HAS_COPY_PREFIX`] followed
+/// by the record that holds the users, or is empty if the node has not loaded them.
 const GET_USERS: &[u8] = b"get-users";
+/// The first byte of a reply to [`GET_USERS`] that contains a copy of the users.
 const HAS_COPY: &[u8] = b"+";
 /// The name of the RPC that fetches the current acknowledgment counts of receipts. The arguments are the
 /// receipts and the index of the worker that owns their ledger.
@@ -121,6 +122,8 @@ pub async fn call(
     let args: Vec<Vec<u8>> = args.iter().map(|arg| arg.to_vec()).chain(numbers).collect();
     let mut out = Vec::new();
     encode_request(&mut out, args.iter().map(Vec::as_slice));
+    // An RPC is sent in the same kind of message as a forwarded transaction. The receiver tells the two apart
+    // by the name of the RPC.
     match worker.execute(|core, shell, now, tag| core.run_transaction_on(shell, now, tag, node, out)).await {
         Outcome::RpcReplies(mut responses) => responses.pop().map(|(_, response)| response),
         _ => None,
@@ -198,6 +201,7 @@ async fn wait_for_remote_client(
     tokio::task::spawn_local(async move {
         let waiting = async {
             let _waiter = wait_locally(&worker, KeyRef::new(db, &key), condition, waiting_since).await;
+            // This lets the enclosing function return. The task continues, to keep the client's place.
             drop(wake);
             tokio::time::sleep(WOKEN_WAITER_GRACE).await;
         };

@@ -44,7 +44,6 @@ const SUBSCRIBER_MODE_ERROR: &str =
     "only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context";
 /// The reason that is logged for an HTTP request on the RESP port.
 const HTTP_WARNING: &str = "it sent HTTP to the RESP port, possibly a cross-protocol attack from a web page";
-
 /// How many bytes of its read buffer a session searches for keys to [prefetch](Session::prefetch_keys).
 const PREFETCH_BYTES_MAX: usize = 4 << 10;
 
@@ -70,8 +69,7 @@ pub struct Session {
     input_memory: Reservation,
     /// The length of the request at the front of the buffer, if it has been parsed but cannot start yet.
     parsed_bytes: Option<usize>,
-    /// A large request that has not started yet. It is split off the read buffer, so that its arguments can
-    /// be shared without a copy.
+    /// A large request that has not started yet. It is split off `buffer` to avoid copying its arguments.
     large_request: Option<Bytes>,
     /// What the next request is waiting for, if anything.
     waiting_for: Option<WaitingFor>,
@@ -103,7 +101,7 @@ pub struct Session {
 
 /// The result of dispatching the request at the front of the buffer.
 pub enum Dispatch {
-    /// The request has started, or has already been replied to.
+    /// The request was consumed: it has been started, queued for EXEC, or replied to at once.
     Started,
     /// The request cannot start until earlier commands of this connection have completed.
     Blocked,
@@ -112,7 +110,7 @@ pub enum Dispatch {
 /// What a session's next request waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WaitingFor {
-    /// The completion of conflicting commands in flight. This wait ends even if the client does nothing.
+    /// The completion of conflicting commands in flight. The client need not do anything to end this wait.
     Commands,
     /// Space in the reply buffer. The wait can be long: some clients read only after sending all requests.
     ReplyCapacity,
@@ -259,10 +257,10 @@ impl Session {
         self.send_batch(tick);
     }
 
-    /// If the latest command is a read, the buffered requests in `rest` are usually reads too. This function
-    /// prefetches their keys' row cache entries into the CPU cache, so that the memory accesses run in
-    /// parallel. It guesses that each request's first argument is a key in the selected database. A wrong
-    /// guess is harmless.
+    /// If the latest command is a read, the buffered requests in `input` are usually reads too. This
+    /// function prefetches the row cache entries of their keys into the CPU cache, so that the memory
+    /// accesses run in parallel. It guesses that each request's first argument is a key in the selected
+    /// database. A wrong guess is harmless.
     fn prefetch_keys(&mut self, rest: &[u8], tick: &Tick<'_>) {
         self.prefetched_requests = self.prefetched_requests.saturating_sub(1);
         if self.prefetched_requests > 0 || rest.is_empty() || !self.pipeline.is_reading() {
@@ -381,7 +379,7 @@ impl Session {
     /// Whether `command`, which has a [`Handler::Immediate`], may run now. It normally waits for all earlier
     /// commands, because it might change settings that they use, or read the slow log before they are logged.
     /// A command that affects only its connection need not wait for single-key commands, which use a copy of
-    /// the settings. It does wait for a transaction, which reads and may change the settings as it runs.
+    /// the settings. But it waits for a transaction, which reads and may change the settings as it runs.
     fn may_run_immediately(&self, command: &Command) -> bool {
         self.pipeline.may_start(0, if command.is_connection_local() { Access::Read } else { Access::Barrier })
     }
@@ -440,10 +438,10 @@ impl Session {
         if let Some(tracking) = &mut self.settings.tracking
             && !(command.name.starts_with("client") || command.name == "multi")
         {
-            // `CLIENT CACHING` applies only to the next command, which is this one.
+            // An earlier `CLIENT CACHING` applies only to this command, so clear it for later commands.
             tracking.caching_override = None;
         }
-        // Reset the idle timer first: RESET logs the client out, and the login timeout must count from now.
+        // Restart the idle timer first: if the command is RESET (a logout), the login timeout starts now.
         self.mark_active(tick);
         let (was_subscriber, earlier_user_id) = (self.settings.is_subscriber(), self.settings.user.id);
         let mut cx = ImmediateContext {
@@ -455,7 +453,7 @@ impl Session {
         };
         let reply = run(&mut cx, args).unwrap_or_else(Reply::from);
         if was_subscriber && !self.settings.is_subscriber() {
-            // The command was RESET.
+            // Only RESET ends a client's subscriptions in this way, without running as a task.
             let handle = tracking::client_handle(tick.worker.index, self.index, self.settings.id);
             channels::unsubscribe_all(tick, &self.connections.shared, handle);
         }

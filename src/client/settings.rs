@@ -23,7 +23,7 @@ pub enum ReplyMode {
     Off,
     /// `CLIENT REPLY SKIP` has just run, so the next command gets no reply.
     SkipNext,
-    /// The current command is the one that gets no reply.
+    /// The current command gets no reply, because the previous command was `CLIENT REPLY SKIP`.
     Skip,
 }
 
@@ -58,8 +58,8 @@ pub struct SessionSettings {
     /// The ID that `CLIENT ID` reports. It is unique on this node, and later connections get higher IDs.
     pub id: u64,
     pub db: u8,
-    /// The user who sent the last SELECT. If that user loses the permission to select `db` while still logged
-    /// in on this connection, the connection is closed.
+    /// The user who chose `db` with the latest SELECT. If that user loses the permission to select `db` while
+    /// still logged in on this connection, the connection is closed.
     pub selected_by: Option<UserId>,
     /// The protocol version, which is RESP2 until the client sends `HELLO 3`.
     pub resp: Resp,
@@ -88,8 +88,9 @@ pub struct SessionSettings {
     pub tracking: Option<ClientTracking>,
     /// The numbers of channels, patterns and shard channels that the connection subscribes to.
     pub subscriptions: ByKind<usize>,
-    /// Set after `MONITOR`. This node then polls all nodes for the commands that they have received. The ID
-    /// tells them which monitoring connection a poll is for.
+    /// A random ID that is set when the client runs `MONITOR`. This node then polls all nodes for the
+    /// commands that they have received. Each poll includes the ID, which identifies the monitoring
+    /// connection.
     pub monitor_id: Option<u64>,
     /// Set between MULTI and EXEC.
     pub multi: Option<MultiState>,

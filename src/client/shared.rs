@@ -50,8 +50,8 @@ pub struct SharedState {
     pub scan_read_ahead: ReadAheadCache,
     /// The keys that clients have in their client-side caches.
     pub tracking_table: Mutex<TrackingTable>,
-    /// Lets a task wait until all invalidations that have been issued for client-side caches so far have been
-    /// sent.
+    /// Lets a task wait until the node has sent all client-side cache invalidations that it has issued so
+    /// far.
     pub last_invalidation: Mutex<InvalidationBarrier>,
     /// Pub/sub subscriptions.
     pub channels: Mutex<PubSubRouter>,
@@ -74,8 +74,8 @@ impl Drop for BlockedClientGuard<'_> {
 }
 
 impl SharedState {
-    /// Creates the state for a node with `workers` workers. `request_bytes_max` is the node's memory budget:
-    /// the total number of bytes that the requests in progress may use.
+    /// Creates the state for a node with `worker_count` workers. `memory_budget_bytes` is the node's memory
+    /// budget: the total number of bytes that the requests in progress may use.
     pub fn new(workers: usize, request_bytes_max: usize) -> SharedState {
         SharedState {
             clients: ClientRegistry::default(),

@@ -16,7 +16,7 @@ const ARGUMENT_BYTES_MAX: usize = 128;
 /// The placeholder for the arguments of a command that ran on the [fast path](super::fast_path), such as GET,
 /// SET or INCR. The fast path saves time by not copying the arguments, so they cannot be logged.
 pub const ARGUMENTS_OMITTED: &[u8] = b"(arguments not kept)";
-/// The placeholder for a password.
+/// The placeholder for a credential, such as a password.
 const REDACTED: &[u8] = b"(redacted)";
 
 /// One slow command.
@@ -42,7 +42,7 @@ pub struct SlowLog {
     entries: Mutex<VecDeque<SlowEntry>>,
 }
 
-/// Whether a command that took `micros` belongs in the slow log.
+/// Whether a command that took `duration_us` belongs in the slow log.
 #[inline]
 pub fn is_slow(config: &Config, micros: u64) -> bool {
     u64::try_from(config.slowlog_log_slower_than_micros).is_ok_and(|threshold| micros >= threshold)
@@ -85,8 +85,8 @@ impl SlowLog {
 }
 
 /// Shortens the arguments as Redis does for its slow log. Excess arguments are replaced by a note such as
-/// `... (3 more arguments)`, and the end of a long argument by a note such as `... (7 more bytes)`. Passwords
-/// are redacted.
+/// `... (3 more arguments)`, and the end of a long argument by a note such as `... (7 more bytes)`.
+/// Credentials are redacted.
 pub fn shorten_arguments<'a>(arguments: impl ExactSizeIterator<Item = &'a [u8]>) -> Vec<Vec<u8>> {
     let count = arguments.len();
     let retained: Vec<&[u8]> =
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_maximum_length_of_zero_keeps_no_entries() {
+    fn a_log_with_a_maximum_length_of_zero_keeps_no_entries() {
         let log = SlowLog::default();
         log.record(0, 1, 1, [&b"ping"[..]].into_iter(), CLIENT.parse().unwrap(), b"");
         assert_eq!(log.len(), 0);

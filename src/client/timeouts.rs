@@ -19,7 +19,7 @@ const STALL_TIME_MAX: Duration = Duration::from_secs(60);
 const UNAUTHENTICATED_OUTPUT_LIMIT: OutputLimit =
     OutputLimit { hard_bytes: 1 << 10, soft_bytes: 0, soft_seconds: 0 };
 
-/// Checks a client's unread output against its hard and soft limits.
+/// Checks a client's unread output against the hard and soft limits of `client-output-buffer-limit`.
 #[derive(Debug, Default)]
 pub struct OutputLimitTracker {
     /// The time at which the output rose above the soft limit; `None` while it is within that limit.
@@ -60,7 +60,7 @@ impl Session {
         } else if self.is_input_full(config.client_query_buffer_limit) && idle_time > STALL_TIME_MAX {
             Some("it is not reading replies, and its requests have reached client-query-buffer-limit")
         } else if idle_time > STALL_TIME_MAX && self.holds_memory() && self.is_memory_scarce() {
-            Some("it is stalled, and holds memory that other requests need")
+            Some("it is inactive, and holds memory that other requests need")
         } else {
             None
         }
@@ -83,7 +83,7 @@ mod tests {
     use crate::client::settings::SessionSettings;
     use crate::client::shared::SharedState;
 
-    /// Whether the server closes the connection of a client that has been idle for `seconds` since it
+    /// Whether the server closes the connection of a client that has been idle for `idle_seconds` since it
     /// connected.
     fn is_closed(authenticated: bool, timeout_seconds: u64, seconds: u64) -> bool {
         let settings = SessionSettings {

@@ -34,8 +34,8 @@ pub struct ClientTracking {
     /// Set by `CLIENT CACHING YES` or `NO`: whether the client caches the next command's reply. If `None`,
     /// `mode` decides.
     pub caching_override: Option<bool>,
-    /// The last command whose reply the client caches, identified by its sequence number. A connection
-    /// numbers its requests in the order of their arrival.
+    /// The sequence number of the most recent request whose reply the client caches. A connection numbers its
+    /// requests in the order of their arrival.
     pub last_cached_sequence: Option<u32>,
     /// Every tracking client holds a clone of the same `Arc`.
     /// [`Node::are_keys_tracked`](crate::worker::node::Node::are_keys_tracked) reads the reference count to
@@ -57,12 +57,12 @@ pub struct Redirect {
 /// Which reads the client caches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TrackingMode {
-    /// All of them.
+    /// All reads.
     #[default]
     All,
-    /// Those that follow `CLIENT CACHING YES`.
+    /// Only a read that directly follows `CLIENT CACHING YES`.
     OptIn,
-    /// All but those that follow `CLIENT CACHING NO`.
+    /// Every read that does not directly follow `CLIENT CACHING NO`.
     OptOut,
 }
 
@@ -74,7 +74,7 @@ impl ClientTracking {
     }
 
     /// Whether the client caches what `command` reads. This includes the reads of the commands that an `EXEC`
-    /// or a script runs. If the client caches them, records `sequence` as `last_cached_sequence`.
+    /// or a script runs. If the result is true, also records `sequence` as `last_cached_sequence`.
     pub fn record_if_reply_is_cached(&mut self, command: &Command, sequence: u32) -> bool {
         let reads = command.flags.contains("readonly")
             || matches!(command.name, "exec" | "eval" | "evalsha" | "fcall");
@@ -127,7 +127,7 @@ pub fn redirect_broken_push(client: u64) -> Reply {
 
 impl Session {
     /// Sends `invalidations` to the client at once. If the client is still waiting for a reply that it will
-    /// cache, that reply may contain a stale value, so the invalidations are sent again after it.
+    /// cache, that reply may contain a stale value, so the invalidations are sent again after that reply.
     pub fn send_invalidations(&mut self, invalidations: &[Invalidation]) {
         let push = invalidation_push(invalidations);
         self.send_push(&push);
@@ -176,13 +176,13 @@ impl InvalidationBarrier {
     }
 }
 
-/// Calls `find` on the node's tracking table to look up which cache entries a change invalidates, and sends
-/// those invalidations. `changed_by` is the ID of the client that made the change, if any, and is needed for
-/// `NOLOOP`.
+/// Calls `find_invalidations` on the node's tracking table to look up which cache entries a change
+/// invalidates, and sends those invalidations. `changed_by` is the ID of the client that made the change, if
+/// any, and is needed for `NOLOOP`.
 ///
 /// The returned barrier waits for these invalidations and for all earlier ones. The earlier ones matter
-/// because another task may have processed the same change first. `find` then returns nothing, but the caller
-/// must still wait until the other task's invalidations have been sent.
+/// because another task may have processed the same change first. `find_invalidations` then returns nothing,
+/// but the caller must still wait until the other task's invalidations have been sent.
 pub fn invalidate(
     worker: &Rc<Worker>,
     shared: &SharedState,

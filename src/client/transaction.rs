@@ -3,7 +3,7 @@
 //! The commands run optimistically on this node's data, and buffer their writes in the transaction's *write
 //! set*, where later commands see them. The write set is then committed. If a key has changed since it was
 //! read, the commands run again in a new *attempt*, so they must have no visible effect before the commit.
-//! Pub/sub messages are buffered until then.
+//! For that reason, pub/sub messages are published only after the commit.
 //!
 //! Several clients' requests may run as one transaction. They form a *group* (see [`run`]). A request is
 //! *contended* once it has conflicted with another transaction.
@@ -39,10 +39,10 @@ use crate::client::transaction_request::{ChangedKeys, TransactionRequest};
 const RETRY_DURATION_MIN: Duration = Duration::from_secs(2);
 /// A transaction that keeps conflicting gets at least this many attempts, however long they take.
 const ATTEMPTS_MIN: usize = 4;
-/// If an earlier attempt has read stale data, the attempt with this number and all later ones read from all
-/// replicas, so that read repair updates all of them. A replica that is behind on one key rejects the whole
-/// transaction, and the commit may be unable to reach a quorum without that replica. A quorum read might
-/// never repair it, because a read repairs only the replicas that it queries.
+/// Starting with this attempt, a transaction that has read stale data reads from all replicas, so that read
+/// repair updates every replica. A replica that is behind on one key rejects the whole transaction, and the
+/// commit may be unable to reach a quorum without that replica. A quorum read might never repair that
+/// replica, because a read repairs only the replicas that it queries.
 const READ_ALL_FROM_ATTEMPT: usize = 3;
 /// After this many attempts have ended in a conflict, a request is marked as contended, and runs again in the
 /// group that all contended requests share.
@@ -71,7 +71,7 @@ pub struct Transaction {
     reads_at_client_level: bool,
     /// Whether each read is preceded by a read at level ALL, which repairs all replicas.
     reads_all_replicas: bool,
-    /// Set if the result depends on a read that may be stale. See [`Transaction::retry_if_stale`].
+    /// Set if a WATCH check has failed on a read that may be stale. See [`Transaction::retry_if_stale`].
     needs_fresh_retry: Cell<bool>,
     /// Whether a script in this attempt was killed, so that the attempt's writes must be discarded.
     is_killed: Cell<bool>,
@@ -220,8 +220,8 @@ impl Transaction {
         }
         let node = cx.node();
         let stamp = |seen: Version| node.clock.stamp_after(node.now(), node.id.0, seen);
-        // Both IDs identify this node as the author of the new rows. The writer ID takes the place of the
-        // actor in collections and counters.
+        // Both IDs identify this node as the author of the new rows. Siblings use the actor ID, whereas
+        // collections and counters use the writer ID (see `CoordinatorConfig::writer_id`).
         let (actor, writer_id) = (node.actor.current(), cx.worker().inspect(|core| core.writer_id(key)));
         let env = WriteSetEnv { now: self.now, actor, writer_id, stamp: &stamp };
         let write_set = &mut *self.write_set.borrow_mut();
@@ -437,7 +437,7 @@ impl GroupMember {
 }
 
 /// Runs all `members` as one transaction, including those that `add_members` appends while they run. Returns
-/// the reply of each.
+/// one reply per member.
 async fn run_in_one_transaction(
     members: &mut Vec<GroupMember>,
     add_members: impl Fn(&mut Vec<GroupMember>),
@@ -476,8 +476,8 @@ async fn run_in_one_transaction(
             return run_individually(members, error.into()).await;
         }
         if transaction.needs_fresh_retry.get() {
-            // Reads at the client's level wait for other transactions, which may themselves be waiting for
-            // the locks that an earlier attempt has left reserved.
+            // Release the locks that an earlier attempt has left reserved, to avoid a deadlock: reads at the
+            // client's level wait for other transactions, which may be waiting for those locks.
             release_locks(&cx, retry_id.take()).await;
             reads_at_client_level = true;
             continue;

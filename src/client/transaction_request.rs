@@ -100,7 +100,7 @@ pub struct WatchedKey {
 }
 
 impl WatchedKey {
-    /// Records that `key` had the state `record` at `now`.
+    /// Captures the state of `key` at the time `now`. `record` is the key's current record.
     pub fn new(db: u8, key: &[u8], record: &Record, now: UnixMillis) -> WatchedKey {
         // Replicas with the same digest may hold different tombstones. `EXEC` may therefore see an old
         // tombstone that is missing from this record, and must not mistake it for a change. A row that is
@@ -320,8 +320,7 @@ impl TransactionRequest {
         out
     }
 
-    /// Decodes the output of [`encode`](TransactionRequest::encode). Returns `None` if the bytes are
-    /// malformed.
+    /// Decodes the output of [`encode`](TransactionRequest::encode). Returns `None` if it is malformed.
     fn decode(bytes: &[u8]) -> Option<TransactionRequest> {
         let (mut parser, mut rest, mut requests) = (Parser::new(), bytes, Vec::new());
         while !rest.is_empty() {
@@ -367,8 +366,8 @@ impl TransactionRequest {
 
     /// Encodes the response to a forwarded request. It has three parts: the *receipts*, which tell `WAIT` how
     /// many replicas have acknowledged the writes; the changed keys, if the sender has asked for them; and
-    /// `reply`. The keys form a RESP array: an empty string, and then each key prefixed with its database
-    /// number.
+    /// `reply`. The keys form a RESP array, in which each key is prefixed with its database number. The array
+    /// starts with an empty string, so that it has an element even if no key has changed.
     fn encode_reply(&self, cx: &CommandContext, reply: &Reply, out: &mut Vec<u8>) {
         cx.take_receipts().encode(out);
         if let Some(changed_keys) = &self.changed_keys {
@@ -398,7 +397,7 @@ impl TransactionRequest {
     }
 }
 
-/// The reply if the node that ran the transaction has not responded. The transaction may have written rows
+/// The reply for a forwarded transaction that got no valid response. The transaction may have written rows
 /// that no replica is known to hold, so a later `WAIT` on this connection reports 0 replicas.
 fn outcome_unknown(cx: &CommandContext) -> Reply {
     cx.add_receipts([Receipt::UNKNOWN]);

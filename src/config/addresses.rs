@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn remote_and_local_clients_get_a_reachable_address() {
+    fn remote_ip_prefers_a_non_loopback_address_and_local_ip_prefers_a_loopback_address() {
         for (text, remote_ip, local_ip) in [
             ("127.0.0.1 10.0.0.1", "10.0.0.1", "127.0.0.1"),
             ("10.0.0.1 ::1", "10.0.0.1", "::1"),

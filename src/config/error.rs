@@ -9,9 +9,9 @@ use thiserror::Error;
 /// The source of a setting's value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SettingSource {
-    /// `--name` on the command line.
+    /// A command-line flag. The string is the flag's name without the leading `--`.
     Flag(String),
-    /// `GYRE_NAME` in the environment.
+    /// An environment variable. The string is the variable's full name, such as `GYRE_PORT`.
     Variable(String),
     /// A key of the TOML file.
     File {
@@ -19,7 +19,7 @@ pub enum SettingSource {
         /// The key as written in the file.
         key: String,
     },
-    /// `CONFIG SET`.
+    /// A `CONFIG SET` command. The string is the parameter's name.
     Command(String),
 }
 
@@ -129,7 +129,8 @@ fn config_set_error(name: &str, message: &str) -> String {
     format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {message}")
 }
 
-/// Explains why `value` does not match `expected`, using Redis's wording for integers and enums.
+/// Explains why `value` is invalid, using Redis's wording for integers and enums. `expected` describes the
+/// valid values. It starts with "between" for an integer range, and with "one" for a choice of values.
 fn reason(value: &str, expected: &str) -> String {
     match expected.split(' ').next() {
         Some("between") if value.parse::<i64>().is_err() => {

@@ -7,7 +7,7 @@ use std::fmt;
 const LETTERS: &str = "g$lshzxetdnKE";
 /// The alias `A` ("all") stands for this many letters at the start of [`LETTERS`].
 const ALIAS_LETTER_COUNT: usize = 10;
-/// The bits of `K` and `E`.
+/// The bit mask for the channel types `K` and `E`.
 const CHANNEL_BITS: u16 = 0b11 << 11;
 
 /// A set of event classes and of the channel types (keyspace, keyevent) on which they are published.

@@ -54,8 +54,8 @@ impl Config {
 
         let mut config = Config { file, ..Config::default() };
         config.set_memory(memory::default_per_node(1));
-        // Apply the values in the order of `SETTINGS`, not in the order in which they were given: some
-        // settings derive from earlier ones, such as `peer-port` from `port`.
+        // Apply the values in the order of `SETTINGS`, not in the order in which they were given: the
+        // defaults of some settings depend on earlier settings. For example, `peer-port` depends on `port`.
         for setting in SETTINGS {
             if let Some((origin, value)) = explicit.remove(setting.name) {
                 apply(&mut config, setting, &value, origin)?;
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn precedence_is_flag_then_variable_then_file_then_default() {
+    fn flags_override_environment_variables_which_override_the_file_and_the_defaults() {
         let file = file("port = 1\nmaxclients = 1\ndatabases = 1\n");
         let path = file.path().to_str().unwrap();
         let config = load(
@@ -264,7 +264,7 @@ mod tests {
         let double = sizes(&[("memory", "1gb")]);
         assert_eq!(double.0, 2 * memtable);
         assert!(double.1.abs_diff(2 * block_cache) + double.2.abs_diff(2 * row_cache) < 1 << 10);
-        // An explicit size wins regardless of flag order.
+        // An explicit size overrides the derived one, regardless of the order of the flags.
         let explicit = sizes(&[("row-cache-size", "7mb"), ("memory", "512mb")]);
         assert_eq!(explicit, (memtable, block_cache, 7 << 20));
         assert_eq!(load(&[], &[]).unwrap().memory, memory::default_per_node(1));

@@ -8,20 +8,22 @@ use super::Config;
 
 /// Minimum value of the `memory` setting, in bytes.
 pub const MEMORY_MIN: usize = 32 << 20;
-/// Fixed overhead of a node in addition to caches and memtables, in bytes.
+/// The memory that a node always needs in addition to its caches and memtables, in bytes.
 const RESERVE_BYTES: usize = 128 << 20;
-/// By default, `memory` is the available memory minus [`RESERVE_BYTES`], divided by this. The rest is left
-/// for transient allocations (clients, messages, flushes, compactions), allocator overhead and the OS page
-/// cache.
+/// By default, `memory` is the available memory minus [`RESERVE_BYTES`], divided by this. The remaining
+/// memory is left for transient allocations (clients, messages, flushes, compactions), allocator overhead and
+/// the OS page cache.
 const DEFAULT_MEMORY_DIVISOR: usize = 2;
 /// Assumed physical memory if the OS does not report it, in bytes.
 const ASSUMED_MACHINE_BYTES: usize = 2 << 30;
-/// A memtable's size is `memory` divided by this, but at most [`MEMTABLE_MAX`].
+/// `memtable-size` is the amount of data that RocksDB buffers in memtables before a flush. By default it is
+/// `memory` divided by this, but at most [`MEMTABLE_MAX`].
 const MEMTABLE_DIVISOR: usize = 16;
-/// Number of memtables that can be full at a time.
+/// All memtables together take at most this many times `memtable-size`, because writes continue while earlier
+/// memtables wait to be flushed.
 const MEMTABLE_COUNT_MAX: usize = 3;
-/// Maximum derived size of a memtable, in bytes. Larger memtables do not speed up writes, and slow down crash
-/// recovery.
+/// Upper bound on the default `memtable-size`, in bytes. Larger memtables would slow down crash recovery
+/// without speeding up writes.
 const MEMTABLE_MAX: usize = 64 << 20;
 /// The size of the key filter (a Bloom filter of all stored keys) is the row cache's size divided by this.
 /// The filter's memory is not part of `row-cache-size`.
@@ -43,7 +45,7 @@ pub fn available() -> usize {
     available_from(&|path| fs::read_to_string(path).ok())
 }
 
-/// The default `memory`, in bytes, for each of `nodes` nodes that share this machine.
+/// The default `memory`, in bytes, for each node if `node_count` nodes share this machine.
 pub fn default_per_node(nodes: usize) -> usize {
     let nodes = nodes.max(1);
     (available().saturating_sub(RESERVE_BYTES * nodes) / DEFAULT_MEMORY_DIVISOR / nodes).max(MEMORY_MIN)
@@ -98,10 +100,10 @@ fn available_from(read: &dyn Fn(&Path) -> Option<String>) -> usize {
     limits.chain([machine.unwrap_or(ASSUMED_MACHINE_BYTES)]).min().unwrap_or(ASSUMED_MACHINE_BYTES)
 }
 
-/// Paths of the memory limit files of the cgroups named in `groups` (the contents of `/proc/self/cgroup`) and
-/// of their ancestors. In a container without a cgroup namespace, `groups` contains the host's paths, which
-/// do not exist in the container. The container's limit is still found, because its own cgroup is mounted as
-/// the root cgroup, which is an ancestor of every path.
+/// The paths of the files that hold the memory limits of this process's cgroups and of their ancestors.
+/// `cgroup_list` is the text of `/proc/self/cgroup`. In a container without a cgroup namespace, that text
+/// contains the host's paths, which do not exist in the container. The container's limit is still found,
+/// because its own cgroup is mounted as the root cgroup, which is an ancestor of every path.
 fn limit_files(groups: &str) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for line in groups.lines() {
@@ -186,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn the_derived_sizes_add_up_to_memory() {
+    fn the_derived_sizes_add_up_to_the_memory_setting() {
         for memory in [MEMORY_MIN, 256 << 20, 1 << 30, 32 << 30, 1 << 40] {
             let mut config = Config::default();
             config.set_memory(memory);

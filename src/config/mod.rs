@@ -67,14 +67,15 @@ pub struct Config {
     /// The addresses (host and peer port) of the seed nodes, which this node contacts to find its cluster.
     /// May include this node's own address.
     pub seeds: Vec<Endpoint>,
-    /// Replicas per key, used only when this node bootstraps a new cluster. Afterward the replication factor
-    /// in the cluster's topology applies.
+    /// The number of replicas of each key. It is used only when this node bootstraps a new cluster. Afterward
+    /// the replication factor in the cluster's topology applies.
     pub replication_factor: usize,
     /// A fixed node ID. If unset, one is generated at the first start and persisted in `dir`.
     pub node_id: Option<NodeId>,
     /// The failure domain of this node; empty when unset.
     pub rack: String,
-    /// The host advertised to clients (for NAT and containers).
+    /// The host advertised to clients, for a node that clients cannot reach at its `bind` address, for
+    /// example because it is behind NAT or in a container.
     pub announce_host: Option<String>,
     /// The client port advertised to clients.
     pub announce_port: Option<u16>,
@@ -119,7 +120,7 @@ pub struct Config {
     /// Total memory for caches and memtables. `memtable_size`, `block_cache_size` and `row_cache_size` are
     /// derived from it unless set explicitly.
     pub memory: usize,
-    /// Size of a RocksDB memtable.
+    /// The amount of data that RocksDB buffers in memtables before a flush.
     pub memtable_size: usize,
     /// Size of RocksDB's block cache.
     pub block_cache_size: usize,
@@ -173,7 +174,8 @@ pub struct Config {
     pub repair_rate: u32,
     /// Rate limit of streaming during ring transitions, in records per second sent and received by this node.
     pub streaming_rate: u32,
-    /// Seconds of downtime after which a node is removed and its data re-replicated; 0 = never.
+    /// Seconds of downtime after which a node is removed from the cluster, and its data is re-replicated; 0 =
+    /// never.
     pub replace_after_seconds: u64,
     /// The suspicion level (phi) above which the phi accrual failure detector marks a peer as down. Phi grows
     /// in proportion to the time since the peer's last heartbeat.
@@ -194,7 +196,7 @@ pub struct Config {
     pub max_clock_drift_ms: u64,
     /// How long the coordinator waits for replicas before it replies `-TIMEOUT`.
     pub request_timeout_ms: u64,
-    /// How long to wait for a peer whose connection makes no progress.
+    /// How long a request waits for a peer whose connection makes no progress.
     pub stall_timeout_ms: u64,
     /// How long a script may run before it is stopped; 0 for no limit.
     pub script_timeout_ms: u64,

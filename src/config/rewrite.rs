@@ -42,7 +42,7 @@ impl Config {
         }
     }
 
-    /// Whether the file's `item` already parses to the value `text`, perhaps in another notation, such as
+    /// Whether the file's `item` already has the value `text`. The item may use another notation, such as
     /// `1kb` for `1024`.
     fn has_value(&self, setting: &Setting, item: &Item, text: &str) -> bool {
         let mut parsed = Config::default();
@@ -97,7 +97,8 @@ fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     written.and_then(|()| fs::File::open(directory)?.sync_all())
 }
 
-/// Creates the file `temporary` with the permissions of the file `old`, writes `bytes` to it, and syncs it.
+/// Creates a file at `temporary_path` with the permissions of the file at `old_path`, writes `bytes` to it,
+/// and syncs it.
 fn write_new(temporary: &Path, old: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut file = fs::File::create(temporary)?;
     file.set_permissions(fs::metadata(old)?.permissions())?;
@@ -124,7 +125,7 @@ mod tests {
     #[test]
     fn a_rewrite_keeps_comments_and_adds_changed_settings() {
         let (dir, mut config) =
-            loaded("# ours\nmemtable-size = \"32mb\" # small\nmaxclients = 10\n", &[("databases", "4")]);
+            loaded("# header\nmemtable-size = \"32mb\" # small\nmaxclients = 10\n", &[("databases", "4")]);
         config.set("maxclients", "20").unwrap();
         config.set("requirepass", "12345").unwrap();
         config.rewrite().unwrap();
@@ -132,7 +133,7 @@ mod tests {
         let text = fs::read_to_string(&path).unwrap();
         assert_eq!(
             text,
-            "# ours\nmemtable-size = \"32mb\" # small\nmaxclients = 20\nrequirepass = \"12345\"\ndatabases = 4\n"
+            "# header\nmemtable-size = \"32mb\" # small\nmaxclients = 20\nrequirepass = \"12345\"\ndatabases = 4\n"
         );
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "no temporary file is left behind");
@@ -143,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_derived_from_memory_are_not_written() {
+    fn sizes_derived_from_the_memory_setting_are_not_written_to_the_file() {
         let (dir, config) = loaded("", &[("memory", "1001mb"), ("block-cache-size", "5mb")]);
         config.rewrite().unwrap();
         let text = fs::read_to_string(dir.path().join("gyre.toml")).unwrap();
@@ -151,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn passwords_given_by_flag_stay_out_of_the_file() {
+    fn secrets_given_as_flags_are_not_written_to_the_file() {
         let (dir, config) =
             loaded("", &[("requirepass", "p"), ("cluster-secret", "s"), ("seeds", "a:1,b:2")]);
         config.rewrite().unwrap();
@@ -160,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rewrite_without_a_file_fails_as_in_redis() {
+    fn a_rewrite_without_a_config_file_fails_with_the_same_error_as_in_redis() {
         let error = Config::default().rewrite().unwrap_err();
         assert_eq!(error.reply_text(), "ERR The server is running without a config file");
     }

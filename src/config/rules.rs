@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_secret_the_peer_port_stays_on_loopback() {
+    fn without_a_cluster_secret_the_peer_port_is_bound_only_to_loopback() {
         let mut config = Config::default();
         assert!(peer_bind(&config).unwrap().are_loopback());
         config.bind = Addresses::parse("127.0.0.2 ::1").unwrap();
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn with_a_secret_the_peer_port_is_bound_as_configured() {
+    fn with_a_cluster_secret_the_peer_port_is_bound_as_configured() {
         let mut config = Config { cluster_secret: SecretString::new("s"), ..Config::default() };
         assert_eq!(peer_bind(&config).unwrap(), config.bind);
         config.peer_bind = Some(REMOTE_IP.into());
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn remote_seeds_need_a_secret() {
+    fn a_seed_on_another_machine_requires_a_cluster_secret() {
         let seeds = vec![Endpoint::new("10.0.0.2", 16379)];
         let mut config = Config { seeds, ..Config::default() };
         assert!(check(&config).unwrap_err().to_string().contains("10.0.0.2:16379"));
@@ -167,24 +167,24 @@ mod tests {
     }
 
     #[test]
-    fn a_dedicated_cluster_ca_replaces_the_secret() {
+    fn a_separate_cluster_ca_makes_the_cluster_secret_unnecessary() {
         let mut config = Config { peer_bind: Some(REMOTE_IP.into()), tls_cluster: true, ..Config::default() };
         (config.tls_cert_file, config.tls_key_file) = ("crt".into(), "key".into());
-        config.tls_ca_cert_file = "all".into();
+        config.tls_ca_cert_file = "shared-ca".into();
         assert!(
             check(&config).is_err(),
             "a CA that also issues client certificates cannot authenticate nodes"
         );
-        config.tls_cluster_ca_cert_file = "all".into();
+        config.tls_cluster_ca_cert_file = "shared-ca".into();
         assert!(check(&config).is_err(), "the node CA is the same as the client CA");
-        config.tls_cluster_ca_cert_file = "nodes".into();
+        config.tls_cluster_ca_cert_file = "node-ca".into();
         assert!(check(&config).is_ok());
         config.tls_cluster = false;
         assert!(check(&config).is_err(), "without tls-cluster, peers present no certificate");
     }
 
     #[test]
-    fn maxclients_must_fit_the_open_file_limit() {
+    fn maxclients_must_not_exceed_what_the_open_file_limit_allows() {
         let config = Config { maxclients_limit: 512, ..Config::default() };
         let text = check(&config).unwrap_err().reply_text();
         assert!(text.contains("'maxclients'") && text.ends_with("try with 512"), "{text}");

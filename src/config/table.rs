@@ -1,5 +1,4 @@
-//! The settings table. Flags, environment variables, file keys, CONFIG parameters and help text all derive
-//! from it.
+//! The settings table, which defines all flags, environment variables, TOML keys and CONFIG parameters.
 
 use std::path::{Path, PathBuf};
 
@@ -144,8 +143,8 @@ pub static SETTINGS: &[Setting] = &[
         "Cluster name; nodes with different names never join the same cluster", cluster_name, show,
         |text| rack(text).filter(|name| !name.is_empty())),
     plain!("cluster-secret" "SECRET" "a string" start,
-        "Shared secret with which nodes authenticate each other; required for nodes on different machines", cluster_secret, show_secret,
-        secret),
+        "Shared secret with which nodes authenticate each other; required for nodes on different machines",
+        cluster_secret, show_secret, secret),
     plain!("cluster-secret-secondary" "SECRET" "a string" start,
         "Additional secret that is accepted from other nodes while cluster-secret is being rotated", cluster_secret_secondary,
         show_secret, secret),
@@ -162,8 +161,7 @@ pub static SETTINGS: &[Setting] = &[
         "Whether TLS clients must present a certificate", tls_auth_clients,
         |mode: &TlsClientAuth| mode.name().to_string(), TlsClientAuth::parse),
     plain!("tls-cluster" "yes|no" "'yes' or 'no'" start,
-        "Use mutual TLS between nodes; must be the same on all nodes", tls_cluster,
-        show_flag, yes_no),
+        "Use mutual TLS between nodes; must be the same on all nodes", tls_cluster, show_flag, yes_no),
     plain!("tls-cluster-ca-cert-file" "FILE" "a file" start,
         "Certificate of a separate CA that signs only node certificates (PEM). If it is set, nodes verify \
          each other with this CA instead of tls-ca-cert-file, and need no cluster-secret",
@@ -183,7 +181,7 @@ pub static SETTINGS: &[Setting] = &[
          memtable-size, block-cache-size and row-cache-size",
         |config| config.memory.to_string(),
         |config, text| { config.set_memory(size_at_least(text, MEMORY_MIN)?); Some(()) }),
-    plain!("memtable-size" "SIZE" "a size of at least 1mb, such as 64mb" start, "Size of one RocksDB memtable",
+    plain!("memtable-size" "SIZE" "a size of at least 1mb, such as 64mb" start, "Amount of data that RocksDB buffers in memtables before a flush",
         memtable_size, show, |text| size_at_least(text, 1 << 20)),
     plain!("block-cache-size" "SIZE" "a size of at least 1mb, such as 128mb" start, "Size of RocksDB's block cache",
         block_cache_size, show, |text| size_at_least(text, 1 << 20)),
@@ -227,7 +225,7 @@ pub static SETTINGS: &[Setting] = &[
     plain!("write-consistency" "LEVEL" "one, quorum or all" runtime,
         "Default consistency level of writes; a connection can override it", write_consistency, show_level, level),
     plain!("quorum-mode" "MODE" "sloppy or strict" runtime,
-        "Default quorum mode, which a connection can override: sloppy (other nodes stand in for replicas \
+        "Default quorum mode, which a connection can override: sloppy (other nodes replace replicas \
          that are down) or strict (only the key's own replicas count)",
         quorum_mode, |mode: &QuorumMode| mode.name().to_ascii_lowercase(), quorum_mode),
     plain!("tracking-staleness-ms" "MS" "a number of milliseconds from 100 to 60000" runtime,
@@ -260,8 +258,8 @@ pub static SETTINGS: &[Setting] = &[
         |config| config.tombstone_grace_seconds().to_string(),
         |config, text| { config.tombstone_grace_seconds = Some(integer_in_range(text, 10, 315_360_000)?); Some(()) }),
     plain!("repair-interval" "SECONDS" "a number of seconds; 0 means never" runtime,
-        "Interval between anti-entropy sessions with each peer; 0 disables periodic sessions, so that one \
-         runs only on request (gyre repair) or after a hint was dropped",
+        "Interval between anti-entropy sessions with each peer; 0 disables periodic sessions, so that \
+         a session runs only on request (gyre repair) or after a hint was dropped",
         repair_interval_seconds, show, seconds),
     plain!("repair-rate" "N" "a number of records per second from 1 to 1000000" runtime,
         "Maximum number of records per second that this node sends and receives for anti-entropy",
@@ -331,7 +329,7 @@ pub static SETTINGS: &[Setting] = &[
 ];
 
 /// Calls `change`, which sets `port` or `tls-port`. If the peer port had its default value (the client port
-/// plus [`PEER_PORT_OFFSET`]), recomputes it from the new client port.
+/// plus [`PEER_PORT_OFFSET`]), derives the peer port again from the new client port.
 fn set_client_port(config: &mut Config, change: impl FnOnce(&mut Config)) {
     // 0 means that the derived port is out of range; `rules::check` then requires an explicit `peer-port`.
     let derived_port = |config: &Config| config.client_port().checked_add(PEER_PORT_OFFSET).unwrap_or(0);

@@ -54,7 +54,7 @@ pub fn endpoint(text: &str, default_port: u16) -> Option<Endpoint> {
 /// Limits on a client's output buffer, beyond which the connection is closed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OutputLimit {
-    /// Size at which the connection is closed immediately; 0 = no limit.
+    /// The connection is closed immediately if the buffer exceeds this size; 0 = no limit.
     pub hard_bytes: usize,
     /// The connection is closed if the buffer stays above this size for `soft_seconds`; 0 = no limit.
     pub soft_bytes: usize,
@@ -64,9 +64,9 @@ pub struct OutputLimit {
 /// Output buffer limits by client class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OutputLimits {
-    /// Clients without subscriptions.
+    /// The limit for clients that are neither subscribers nor running `MONITOR`.
     pub normal: OutputLimit,
-    /// Clients with subscriptions.
+    /// The limit for subscribers, and for clients that are running `MONITOR`.
     pub pubsub: OutputLimit,
 }
 

@@ -83,7 +83,7 @@ impl Config {
         found
     }
 
-    /// Implements CONFIG SET for one parameter. Nothing changes on an error.
+    /// Implements CONFIG SET for one parameter. If it returns an error, the configuration is unchanged.
     pub fn set(&mut self, name: &str, value: &str) -> Result<(), ConfigError> {
         let setting = match self.parameter(name)? {
             Parameter::Fixed(_, fixed_value) if value == fixed_value => return Ok(()),
@@ -126,7 +126,8 @@ impl Config {
             Some(setting) if setting.runtime => Ok(Parameter::Setting(setting)),
             Some(_) => Err(ConfigError::Immutable { name: name.into() }),
             None => {
-                // Redis prints the name as a C string, so it ends at the first NUL.
+                // Redis prints the name as a C string, which ends at the first NUL byte. Truncate the name in
+                // the same way.
                 let origin = SettingSource::Command(name.split('\0').next().unwrap_or_default().into());
                 Err(ConfigError::Unknown { closest: closest(&lower), origin })
             }
@@ -247,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn config_set_errors_use_the_wording_of_redis() {
+    fn config_set_errors_have_the_same_text_as_in_redis() {
         let mut config = Config::default();
         let mut error_of = |name: &str, value: &str| config.set(name, value).unwrap_err().reply_text();
         assert_eq!(

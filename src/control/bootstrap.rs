@@ -1,7 +1,7 @@
 //! The I/O for forming or joining a cluster. This module installs the topology (makes it the node's current
 //! one and stores it on disk), sends it to each newly connected peer, and replies to join requests.
 //!
-//! Later changes of the topology spread by gossip, because broadcasting each new topology to all peers would
+//! Later changes to the topology spread by gossip, because broadcasting each new topology to all peers would
 //! send gigabytes in a cluster of a thousand nodes.
 
 use std::rc::Rc;
@@ -34,7 +34,8 @@ pub(super) fn options(node: &Node) -> Result<BootstrapOptions, StorageError> {
 
 /// Makes this node a member of the cluster that `topology` describes, and records the node's current address
 /// in the topology. If the node has lost its disk and reclaims its previous ID, `lost_incarnation` is the
-/// last incarnation number that the cluster knows for that ID. The node then continues with a higher number.
+/// last incarnation number that the cluster knows for that ID. The node then continues with a higher
+/// incarnation number.
 pub(super) fn join(node: &Node, mut topology: Topology, lost_incarnation: Option<u64>) {
     if let Some(incarnation) = lost_incarnation {
         tracing::warn!(
@@ -114,8 +115,8 @@ fn encoded(message: &BootstrapMessage) -> Vec<u8> {
 
 /// Sends the topology to a newly connected `peer`. Normally, two nodes exchange their topologies when gossip
 /// shows that they differ. That does not work for an expired member or for a node that was started from a
-/// stale data directory, because the other nodes reject the messages of such a node until it has learned its
-/// status from the topology.
+/// stale data directory, because the other nodes reject the messages of such a node until it has learned from
+/// the topology that it is expired or stale.
 pub(super) fn send_topology(worker: &Rc<Worker>, peer: &AuthenticatedPeer) {
     let topology = worker.node().topology.load();
     let Some(topology) = topology.as_ref() else { return };
@@ -125,7 +126,7 @@ pub(super) fn send_topology(worker: &Rc<Worker>, peer: &AuthenticatedPeer) {
         tick.shell.outboxes.send(id, &Message::Topology { bytes: &bytes }, clock);
         if peer.identity.cluster_id == 0 {
             // The peer belongs to no cluster. It may be a member that has lost its disk, and would bootstrap
-            // a second cluster unless it learns of this one.
+            // a second cluster unless it is told that this cluster exists.
             send(tick, id, &BootstrapMessage::Formed { cluster_id: topology.cluster_id });
         }
     });

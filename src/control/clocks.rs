@@ -18,8 +18,8 @@ pub(super) fn log_verdict(verdict: ClockVerdict) {
     }
 }
 
-/// Logs that a peer's clock skew has exceeded the limit, or is back within it. The log field `error_ms` is
-/// the maximum error of the measurement.
+/// Logs that a peer's clock skew has exceeded `max-clock-drift` (if `is_excessive`), or is back within that
+/// limit. The log field `error_ms` is the maximum error of the measurement.
 pub(super) fn log_peer_skew(skew: &Skew, is_excessive: bool) {
     let (peer, error_ms) = (skew.peer, skew.error_us / 1_000);
     if is_excessive {

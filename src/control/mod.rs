@@ -53,7 +53,7 @@ const STATUS_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a decommissioned node keeps serving its clients before it exits.
 const EXIT_DELAY: Duration = Duration::from_secs(10);
 /// The index of the worker that replays hints, deletes expired keys, evicts keys and sends cache
-/// invalidations on behalf of the control plane. It is the first worker that serves clients.
+/// invalidations on behalf of the control plane. This is the first of the workers that serve clients.
 const BACKGROUND_WORKER: usize = 1;
 
 /// The control plane of this process.
@@ -361,7 +361,7 @@ async fn replay(worker: Rc<Worker>, target: NodeId, hint: Hint) {
 /// If the hint's key is a collection that does not fit in memory, marks its slot for repair and returns
 /// `true`. Such a key is not handed off: anti-entropy sends the differences instead, page by page.
 async fn defer_to_anti_entropy(store: &Arc<Store>, hint: &Hint) -> bool {
-    // `Ok(None)` means that the key cannot be read from memory. Only then can it be too large.
+    // Only a key whose read needs disk I/O, which is what `Ok(None)` means, can be too large for memory.
     if !matches!(store.try_read_versions(hint.key()), Ok(None)) {
         return false;
     }
@@ -371,7 +371,8 @@ async fn defer_to_anti_entropy(store: &Arc<Store>, hint: &Hint) -> bool {
         .await
 }
 
-/// Records whether the data has reached `max-data` and nothing more can be evicted, and logs any change.
+/// Sets the node's flag that means "the data has reached `max-data`, and no more keys can be evicted", and
+/// logs any change of that flag.
 fn set_over_limit(node: &Node, is_over_limit: bool) {
     match (node.is_over_max_data.swap(is_over_limit, Ordering::Relaxed), is_over_limit) {
         (false, true) => tracing::warn!(
@@ -400,8 +401,8 @@ async fn evict(worker: Rc<Worker>, victims: Vec<EvictionSample>) {
     worker.node().notify_control(ControlInput::Evicted { keys });
 }
 
-/// Propagates the failure detector's verdict on `peer` to every worker. `down` is the cause, or `None` if the
-/// peer is up.
+/// Tells every worker whether the failure detector considers `peer` up or down. `down_cause` is the reason
+/// why the peer is down, or `None` if it is up.
 fn set_peer_liveness(node: &Node, peer: NodeId, down: Option<DownCause>) {
     match down {
         Some(DownCause::Silence { phi }) => {
@@ -440,19 +441,20 @@ async fn exit_after_decommission() {
     let _ = signal_hook::low_level::raise(signal_hook::consts::SIGTERM);
 }
 
-/// Fences every worker, so that it rejects requests that were routed by the ring of an epoch before `epoch`.
-/// Notifies the control plane once all previously accepted writes are stored.
+/// Fences every worker, so that the worker rejects requests that were routed by the ring of an epoch before
+/// `epoch`. Notifies the control plane once all previously accepted writes are stored.
 ///
 /// A worker cannot be fenced while a local operation or a peer still uses an older ring. With `is_forced`,
 /// only local operations prevent the fence. If a worker cannot be fenced yet, the control plane is not
-/// notified, and it tries again later.
+/// notified, and requests the fence again later.
 async fn fence(node: Arc<Node>, epoch: u64, is_forced: bool) {
     let (sender, mut results) = tokio::sync::mpsc::unbounded_channel();
     node.on_every_worker(move |worker| {
         let is_fenced = worker.step(|tick| tick.core.fence(epoch, is_forced));
         let (worker, sender) = (Rc::clone(worker), sender.clone());
         // Accepted rows are committed at the end of this event-loop iteration. Large rows are stored
-        // separately, one at a time under `large_row_lock`, so acquiring that lock waits for them.
+        // separately, one at a time under `large_row_lock`, so once this task gets that lock, they are stored
+        // too.
         spawn_local(async move {
             worker.tick_ended().await;
             drop(worker.node().large_row_lock.lock().await);
@@ -468,8 +470,8 @@ async fn fence(node: Arc<Node>, epoch: u64, is_forced: bool) {
     }
 }
 
-/// Stores `plan` in the topology, unless the topology already has it or a newer one. A *plan* is what the
-/// owners decide by Paxos for one epoch: the ring and, during a ring transition, the current step.
+/// Stores `plan` in the topology, unless the topology already has that plan or a newer one. A *plan* is what
+/// the owners decide by Paxos for one epoch: the ring and, during a ring transition, the current step.
 async fn install_plan(node: Arc<Node>, plan: Plan) {
     let (epoch, owners) = (plan.epoch, plan.layout.owners.len());
     let step = plan.phase().map_or("done", TransitionPhase::name);

@@ -1,8 +1,8 @@
 //! Lets an expired member rejoin the cluster. A member expires if it is down for longer than
 //! `tombstone-grace`. Its data could then bring back deleted keys, so it must come back with an empty store.
 //!
-//! The topology marks the member as expired, and peers reject all messages from it, except those in which it
-//! sends its topology. The node receives the current topology from the first peer that it reaches. It then
+//! The topology marks the node as expired, and peers ignore all of its messages except topology messages. The
+//! node learns that it has expired when the first peer that it reaches sends it the current topology. It then
 //! saves its identity in the file `rejoin` in its data directory, shuts down gracefully and re-executes
 //! itself. The new process renames the `store` directory to `store.expired-N`, where N is the new incarnation
 //! number, and starts as the same member with an empty store.
@@ -101,8 +101,8 @@ impl Rejoin {
     /// Initializes the empty `store` with this member's identity, and removes the rejoin file.
     pub fn finish(&self, store: &Store, dir: &Path) -> Result<(), StartupError> {
         store.meta_put(META_NODE_ID, &self.node.0.to_be_bytes())?;
-        // Store one less than the new incarnation number, because `LocalIdentity::load` increments it later
-        // during startup.
+        // Store one less than the new incarnation number, because `LocalIdentity::load` increases the stored
+        // number later during startup.
         store.meta_put(META_INCARNATION, &(self.incarnation - 1).to_be_bytes())?;
         store.meta_put(META_TOPOLOGY, &self.topology.encode())?;
         store.persist_clock(self.clock)?;
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn the_old_store_is_moved_once_and_nothing_is_deleted() {
+    fn a_rejoin_moves_the_old_store_aside_only_once_and_deletes_no_data() {
         let dir = tempfile::tempdir().unwrap();
         assert!(prepare(dir.path()).unwrap().is_none());
         fs::create_dir(dir.path().join(STORE)).unwrap();
@@ -170,7 +170,7 @@ mod tests {
         let old_store = dir.path().join("store.expired-9");
         assert_eq!(fs::read(old_store.join("data")).unwrap(), b"old");
         assert!(!dir.path().join(STORE).exists());
-        // After a crash during the rejoin, the new store stays in place.
+        // If `prepare` runs again after a crash during the rejoin, it does not move the new store.
         fs::create_dir(dir.path().join(STORE)).unwrap();
         prepare(dir.path()).unwrap().unwrap();
         assert!(dir.path().join(STORE).exists());

@@ -128,7 +128,8 @@ impl AsyncRead for StreamReader {
             StreamReader::Plain(socket) => Pin::new(socket).poll_read(cx, buffer),
             StreamReader::Tls(tls) => match Pin::new(&mut *tls.borrow_mut()).poll_read(cx, buffer) {
                 // Treat a close without TLS `close_notify` as a normal EOF. Client requests and peer messages
-                // state their own length or have a terminator, so a truncated one is still detected.
+                // state their own length or have a terminator, so the parser still detects a truncated
+                // request or message.
                 Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
                     Poll::Ready(Ok(()))
                 }

@@ -1,4 +1,4 @@
-//! The startup banner in the log.
+//! The startup banner: the summary that a node logs when it starts.
 
 use crate::config::{Config, memory, peer_bind};
 use crate::worker::node::Node;

@@ -93,8 +93,8 @@ pub fn run(serve: fn(Config, bool) -> Result<(), String>) -> ExitCode {
     }
 }
 
-/// Loads the configuration from the flags, `variables` and the config file that `--config` or `GYRE_CONFIG`
-/// names.
+/// Loads the configuration from the flags, the environment `variables`, and the config file that `--config`
+/// or `GYRE_CONFIG` names.
 fn config(
     matches: &ArgMatches,
     variables: impl IntoIterator<Item = (OsString, OsString)>,
@@ -215,7 +215,8 @@ fn server_command() -> Command {
         )
 }
 
-/// Formats a size in the largest unit that represents it exactly. Returns other text unchanged.
+/// If `text` is a number of bytes that is a whole number of gigabytes or megabytes, rewrites it with the
+/// suffix `gb` or `mb`. Returns any other text unchanged.
 fn in_units(text: &str) -> String {
     let in_unit =
         |unit: u64| text.parse::<u64>().ok().filter(|n| *n >= unit && n % unit == 0).map(|n| n / unit);
@@ -245,7 +246,7 @@ fn dev_command() -> Command {
                 .value_parser(value_parser!(u16).range(1..))
                 .help(
                     "Client port of the first node; each further node uses the next port. A node's \
-                       peer port is its client port + 10000",
+                     peer port is its client port + 10000",
                 ),
         )
         .arg(
@@ -272,7 +273,7 @@ fn status_command() -> Command {
     query_command("status", "Show the cluster's health, and each node's state, address and share of the ring")
         .arg(Arg::new("can-stop").long("can-stop").action(ArgAction::SetTrue).help(
             "Check whether it is safe to stop a node: exit with status 0 only if every key would remain \
-         readable and writable, whichever single node is stopped",
+             readable and writable after any one node is stopped",
         ))
 }
 
@@ -348,7 +349,7 @@ fn topology_command() -> Command {
     )
     .arg(Arg::new("parts").value_name("[NODE] NAME=VALUE").num_args(1..=3).required(true).help(
         "Either rf=N (the replication factor), or a node's ID or address followed by vnodes=N (its \
-                   number of virtual nodes), rack=NAME or both",
+         number of virtual nodes), rack=NAME or both",
     ));
     transition_command("topology", "Show or control ring transitions (rebalancing)")
         .args_conflicts_with_subcommands(true)
@@ -357,8 +358,8 @@ fn topology_command() -> Command {
         .subcommand(
             transition_command(
                 "recover",
-                "Remove permanently lost nodes by force when the remaining nodes are not a majority of the \
-                 nodes on the ring. Data that was stored only on the removed nodes is lost",
+                "Forcibly remove permanently lost nodes when the surviving nodes are no longer a majority of \
+                 the nodes on the ring. Data that was stored only on the removed nodes is lost",
             )
             .arg(
                 Arg::new("without")
@@ -480,12 +481,12 @@ mod tests {
     }
 
     #[test]
-    fn the_command_line_is_well_formed() {
+    fn the_command_line_definition_passes_the_consistency_checks_of_clap() {
         command().debug_assert();
     }
 
     #[test]
-    fn flags_become_settings() {
+    fn server_flags_are_parsed_into_the_configuration() {
         let config = server(&[
             "--port",
             "7000",
@@ -518,7 +519,7 @@ mod tests {
     }
 
     #[test]
-    fn dev_passes_extra_flags_to_its_nodes() {
+    fn gyre_dev_treats_the_arguments_after_a_double_dash_as_server_flags() {
         let line = ["gyre", "dev", "--nodes", "5", "--", "--log-level", "debug"];
         let matches = command().try_get_matches_from(line).unwrap();
         let options = dev_options(matches.subcommand_matches("dev").unwrap());

@@ -30,7 +30,7 @@ pub use clock::ClockGauges;
 const BOUND_EXPONENTS: std::ops::RangeInclusive<u32> = 4..=24;
 
 /// A snapshot of the node's state: all values for `/metrics` other than the client traffic and command
-/// statistics in [`Metrics`]. Despite the name, some of the values are exported as counters.
+/// statistics in [`Metrics`].
 #[derive(Clone, Debug, Default)]
 pub struct Gauges {
     /// Gyre's version.
@@ -85,7 +85,7 @@ pub struct Gauges {
 #[derive(Clone, Debug, Default)]
 pub struct PeerGauges {
     pub node: String,
-    /// Whether every worker has a link to the peer, and the failure detector does not suspect the peer.
+    /// Whether every worker has a connection to the peer, and the failure detector does not suspect the peer.
     pub up: bool,
     /// Bytes queued for the peer.
     pub queued_bytes: u64,
@@ -156,7 +156,7 @@ fn node(out: &mut MetricFamilies, gauges: &Gauges) {
     let (percent, bytes) = (gauges.ring_progress.percent(), gauges.ring_progress.bytes);
     out.gauge(
         "gyre_ring_streamed_percent",
-        "Percentage of this node's streaming work in the current ring transition that is complete.",
+        "Progress of the data streaming to this node in the current ring transition, in percent.",
         percent.into(),
     );
     out.gauge(
@@ -265,7 +265,7 @@ fn histogram(labels: &[(&str, &str)], command: &CommandStats) -> Metric {
     metric
 }
 
-/// Adds the statistics of the workers' coordinators, summed over all `workers`.
+/// Adds the coordinator statistics. Each worker has its own, so they are summed over all `workers`.
 fn coordinators(out: &mut MetricFamilies, workers: &[Statistics]) {
     let sum = |value: fn(&Statistics) -> u64| workers.iter().map(value).sum::<u64>();
     let mut outcomes = Vec::new();
@@ -439,7 +439,7 @@ fn expiry_sweep(out: &mut MetricFamilies, status: &SweepStatus) {
     let SweepStatus { due, swept, bytes_freed, lag_ms } = *status;
     out.counter(
         "gyre_expiry_sweep_due_entries_total",
-        "Entries of the expiry index whose expiry time had passed and that the sweeper has processed.",
+        "Entries of the expiry index that the sweeper has processed because their expiry time had passed.",
         due,
     );
     out.counter("gyre_expiry_sweep_rows_total", "Expired rows whose values the sweeper has freed.", swept);
@@ -512,7 +512,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_are_rendered_with_their_histograms() {
+    fn command_counters_and_latency_histograms_are_rendered_for_used_commands() {
         let metrics = Metrics::new(1);
         let worker = metrics.worker(0);
         worker.record(command("get"), 16);
@@ -535,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn gauges_are_rendered_with_their_values() {
+    fn the_values_of_a_snapshot_appear_in_the_rendered_metrics() {
         let mut gauges = Gauges { ring_members: 3, is_bootstrapped: true, ..Gauges::default() };
         (gauges.ring_progress.units_done, gauges.ring_progress.units_total) = (1, 4);
         gauges.expiry_sweep = SweepStatus { due: 9, swept: 8, bytes_freed: 7, lag_ms: 12_345 };

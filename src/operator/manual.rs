@@ -6,7 +6,7 @@ use std::{fs, io};
 use clap::Command;
 use clap_complete::Shell;
 
-/// Each shell's completions directory, relative to a data directory such as `/usr/local/share`.
+/// Each shell's completions directory, relative to an installation directory such as `/usr/local/share`.
 const COMPLETIONS: [(Shell, &str); 3] = [
     (Shell::Bash, "bash-completion/completions"),
     (Shell::Fish, "fish/vendor_completions.d"),

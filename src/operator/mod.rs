@@ -1,5 +1,5 @@
-//! Operator tooling: the command line and its output, the local dev cluster, `/metrics`, and the startup
-//! banner.
+//! Operator tooling: the command line and its output, backups, import and export, the local development
+//! cluster, `/metrics`, and the startup banner.
 
 mod backup;
 pub mod banner;

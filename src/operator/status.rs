@@ -1,6 +1,7 @@
 //! `gyre status`, `gyre ring` and `gyre hints`: print a node's reply to `GYRE STATUS`, `GYRE RING` and
 //! `GYRE HINTS` as tables or JSON. The submodules implement the other CLI commands that query a running node,
-//! such as `gyre repair`. All of them use [`NodeClient`]. A `target` parameter is the node to query.
+//! such as `gyre repair`. Each command takes a parameter `target`, which is the [`NodeClient`] for the node
+//! to query.
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -115,8 +116,8 @@ impl NodeClient {
         connect().map_err(|error| self.error(&error))
     }
 
-    /// Returns a client for each node that this client's node considers up. The new clients have the same
-    /// credentials and TLS options as this one.
+    /// Asks this client's node which nodes are up, and returns a client for each of them. The new clients
+    /// have the same credentials and TLS options as this one.
     pub fn live_nodes(&self) -> Result<Vec<NodeClient>, CliError> {
         let status = json(&self.query(&["GYRE", "STATUS"])?);
         let nodes = status.get("nodes").and_then(Json::as_array).cloned().unwrap_or_default();
@@ -200,7 +201,7 @@ pub fn hints(target: &NodeClient, as_json: bool) -> Result<(), CliError> {
 fn print(reply: &Json, as_json: bool, text: fn(&Json) -> String) -> Result<(), CliError> {
     let text = if as_json { format!("{reply:#}\n") } else { text(reply) };
     match io::stdout().lock().write_all(text.as_bytes()) {
-        // The reader has closed the pipe, as in `gyre ring | head`.
+        // The program that reads the output has closed the pipe, as in `gyre ring | head`.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         result => Ok(result?),
     }

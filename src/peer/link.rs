@@ -2,9 +2,9 @@
 //! once per event-loop iteration. The queue stays bounded no matter how slow the peer is.
 //!
 //! Messages are sent in *frames* of limited size ([`gyre_cluster::frame`]). A message that is too large for
-//! one frame is sent in *chunks*, between which other messages can be sent. An encoded message consists of a
-//! *head*, which holds its small fields, followed by a *tail*, which holds its value, record or other
-//! payload, if it has one.
+//! one frame is sent in *chunks*, between which other messages can be sent. Such a message is called *large*.
+//! An encoded message consists of a *head* and a *tail*. The head holds the message's small fields, and the
+//! tail holds its payload, if any, such as a value or a record.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -37,7 +37,8 @@ const QUEUE_HIGH_WATER_BYTES: usize = 32 << 20;
 /// could block all requests.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// A single message adds at most this many bytes to the computed queue size. A larger message is sent in
-/// chunks and does not block other messages, so it should not fill the queue by itself.
+/// chunks, so other messages do not have to wait for it. It should therefore not trigger backpressure by
+/// itself.
 const COUNTED_BYTES_MAX: usize = 4 << 20;
 
 /// The frame kind that carries a [`Message`].
@@ -49,8 +50,8 @@ const CHUNKED_BYTES_AHEAD: usize = 512 << 10;
 /// Maximum number of times that [`Link::send`] refills the send buffer and writes it to the socket, before it
 /// lets other tasks run.
 const REFILLS_MAX: usize = 8;
-/// Limit on unsent bytes in the kernel (`TCP_NOTSENT_LOWAT`). Like [`CHUNKED_BYTES_AHEAD`], it keeps a small
-/// message from waiting long behind the chunks of a large one.
+/// Limit on unsent bytes in the kernel (`TCP_NOTSENT_LOWAT`). Like [`SEND_BUFFER_TARGET_BYTES`], it keeps a
+/// small message from waiting long behind the chunks of a large one.
 const UNSENT_BYTES_MAX: u32 = 512 << 10;
 
 /// A connection whose data stays unacknowledged this long is closed and redialed (`TCP_USER_TIMEOUT`). TCP
@@ -65,8 +66,8 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// The lowest rate at which a node is assumed to write a large value to its store.
 const STORED_BYTES_PER_SECOND: u64 = 20_000_000;
 
-/// The extra time that a request gets for storing a value of `bytes` bytes. The request needs this time
-/// because the store reports no progress while it writes one value.
+/// The extra time that a request gets for storing a value of `bytes` bytes. The store reports no progress
+/// while it writes one value, so without this extra time the request could time out.
 pub fn time_to_store(bytes: usize) -> Duration {
     Duration::from_micros((bytes as u64).saturating_mul(1_000_000) / STORED_BYTES_PER_SECOND)
 }
@@ -131,11 +132,12 @@ struct Queue {
     writer: FrameWriter,
     /// Scratch space in which the head of a new message is encoded.
     head: Vec<u8>,
-    /// Messages being sent in chunks.
+    /// The large messages whose chunks are currently being sent.
     chunking: Vec<ChunkedMessage<Bytes>>,
-    /// Large messages whose chunking has not started yet, each as its head and its tail.
+    /// The head and the tail of each large message of which no chunk has been sent yet.
     waiting_large: VecDeque<(Vec<u8>, Bytes)>,
-    /// The number of bytes that the messages in `chunking` and `waiting_large` add to the queue size.
+    /// The number of bytes that the messages in `started_messages` and `waiting_messages` add to the queue
+    /// size.
     large_bytes: usize,
     /// The timestamp that is sent with each chunk: that of the most recently queued large message.
     clock: Hlc,
@@ -147,7 +149,7 @@ impl Link {
         Link::new(RemoteEnd::of(peer), write, peers.statistics(peer.identity.node))
     }
 
-    /// Like [`Link::to`], but takes the remote end and statistics directly.
+    /// Like [`Link::to_peer`], but takes the remote end and statistics directly.
     pub fn new(remote_end: RemoteEnd, write: StreamWriter, statistics: Arc<LinkStatistics>) -> Rc<Link> {
         let queue = Queue { writer: FrameWriter::new(FrameLimits::default()), ..Queue::default() };
         Rc::new(Link {
@@ -161,8 +163,9 @@ impl Link {
         })
     }
 
-    /// Queues `message` with the timestamp `clock`. Drops the message and returns `false` if the queue is
-    /// full, the message exceeds the size limit, or the link is closed.
+    /// Queues `message` to be sent with `timestamp`, the current reading of the hybrid logical clock. Drops
+    /// the message and returns `false` if the queue would exceed `QUEUE_BYTES_MAX`, the message exceeds the
+    /// size limit, or the link is closed.
     pub fn push(&self, message: &Message<'_>, clock: Hlc, buffers: &mut SharedBuffers) -> bool {
         if self.sender.is_closed() {
             return false;
@@ -188,8 +191,9 @@ impl Link {
         true
     }
 
-    /// Whether the queue is so long that new requests must wait. With `for_large`, this checks the limit for
-    /// large requests, and otherwise the higher limit that applies to all requests.
+    /// Whether the queue is so long that new requests must wait. If `for_large_request` is set, this checks
+    /// the high-water mark for large requests. Otherwise it checks the higher mark that applies to all
+    /// requests.
     pub fn is_full(&self, for_large: bool) -> bool {
         self.queue.borrow().bytes()
             >= if for_large { LARGE_REQUEST_HIGH_WATER_BYTES } else { QUEUE_HIGH_WATER_BYTES }
@@ -318,8 +322,8 @@ impl Queue {
         self.waiting_large.push_back((std::mem::take(&mut self.head), tail));
     }
 
-    /// Appends chunks to `frames`, taking them from the large messages in turn, until `frames` holds
-    /// [`CHUNKED_BYTES_AHEAD`] bytes or no chunk is left.
+    /// Appends chunks to the send buffer, taking them from the large messages in round-robin order, until the
+    /// buffer holds [`SEND_BUFFER_TARGET_BYTES`] bytes or no chunk is left.
     fn fill(&mut self) {
         while self.frames.len() < CHUNKED_BYTES_AHEAD {
             self.start_chunking();
@@ -337,9 +341,9 @@ impl Queue {
         }
     }
 
-    /// Moves as many messages from `waiting_large` to `chunking` as the [`FrameLimits`] on partly sent
-    /// messages allow. A message that would exceed the limits keeps waiting, and later messages may start
-    /// before it.
+    /// Moves as many messages from `waiting_messages` to `started_messages` as the [`FrameLimits`] on partly
+    /// sent messages allow. A message that would exceed the limits keeps waiting, and later messages may
+    /// start before it.
     fn start_chunking(&mut self) {
         let length = |(head, tail): &(Vec<u8>, Bytes)| head.len() + tail.len();
         while let Some(index) =
@@ -351,7 +355,7 @@ impl Queue {
     }
 }
 
-/// The number of bytes that a message of `total` bytes adds to the queue size.
+/// The number of bytes that a message of `total_bytes` bytes adds to the queue size.
 fn counted_bytes(total: usize) -> usize {
     total.min(COUNTED_BYTES_MAX)
 }

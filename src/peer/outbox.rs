@@ -147,7 +147,7 @@ impl Outboxes {
         push(link, message, clock, &mut self.shared_buffers, &mut self.dirty)
     }
 
-    /// Queues the reply to a request that arrived on `link`. Drops the reply if that link is gone.
+    /// Queues the reply to a request that arrived on `link`. Drops the reply if that link has closed.
     ///
     /// The reply uses the outbound link to the requesting worker, if there is one. This worker's requests and
     /// replies to that worker then go out in one socket write, and arrive in one read. As a result, a link
@@ -157,15 +157,15 @@ impl Outboxes {
         push(self.by_node.reply_link(inbound), message, clock, &mut self.shared_buffers, &mut self.dirty);
     }
 
-    /// Whether a large reply to a request that arrived on `link` can be queued now. It can if the link that
-    /// would carry the reply has capacity in its send queue.
+    /// Whether a large reply to a request that arrived on `link` can be queued now. That is the case if the
+    /// link that would carry the reply has capacity in its send queue.
     pub fn has_reply_capacity(&self, link: LinkId) -> bool {
         self.by_id.get(link).is_none_or(|inbound| !self.by_node.reply_link(inbound).is_full(true))
     }
 
-    /// Whether replies to this worker's requests are expected on the link `inbound`. They are if this
-    /// worker's outbound link leads to the same remote worker, because that worker replies on the link that
-    /// it has dialed.
+    /// Whether replies to this worker's requests are expected on the link `inbound`. That is the case if this
+    /// worker also has an outbound link to the remote worker of `inbound`. This worker then sends its
+    /// requests to that remote worker, which replies on the link that it has dialed itself.
     pub fn expects_replies_on(&self, inbound: &Link) -> bool {
         self.leads_to(inbound.remote_end())
     }
@@ -194,8 +194,9 @@ impl Outboxes {
         since
     }
 
-    /// Whether the send queues have capacity for a new request: a large request if `for_large` is set, or
-    /// else a small one. Ignores links that have been stalled for [`STALL_MAX`] or longer.
+    /// Whether the send queues have capacity for a new request: a large request if `for_large_request` is
+    /// set, or else a small one. Ignores links that have been stalled for [`BACKPRESSURE_STALL_MAX`] or
+    /// longer.
     pub fn have_capacity(&self, now: MonoMicros, for_large: bool) -> bool {
         let causes_backpressure =
             |link: &Link| link.stalled_since().is_none_or(|since| now.since(since) < STALL_MAX);
@@ -213,8 +214,8 @@ impl Outboxes {
     /// Flushes and closes all links. `is_drained` means that this worker has finished every request that it
     /// has started. In that case the worker first sends [`Message::Closing`], which tells each peer that any
     /// of the peer's requests that remain unanswered were never started. No `Closing` is sent on a link with
-    /// queued large messages, because it could overtake a large reply, and the peer would wrongly conclude
-    /// that the request was never started.
+    /// queued large messages, because the `Closing` could overtake a large reply, and the peer would wrongly
+    /// conclude that the request was never started.
     pub fn close_all(&mut self, clock: Hlc, is_drained: bool) {
         for link in self.by_id.all() {
             if is_drained && !link.has_large_messages() {
@@ -225,7 +226,8 @@ impl Outboxes {
         }
     }
 
-    /// Whether an outbound link leads to `remote_end`, which means that this worker sends its requests there.
+    /// Whether there is an outbound link to `remote_end`, which means that this worker sends its requests
+    /// there.
     pub fn leads_to(&self, remote_end: RemoteEnd) -> bool {
         self.by_node.to_remote_end(remote_end).is_some()
     }
@@ -271,8 +273,9 @@ mod tests {
         (Link::new(remote_end, write, Arc::default()), remote.unwrap().0)
     }
 
-    /// Creates an inbound link from [`PEER`] and an outbound link to `outbound`, which is closed unless
-    /// `is_open` is set. Returns whether the reply to a request on the inbound link uses the outbound link.
+    /// Creates an inbound link from [`PEER`] and an outbound link to `outbound_end`. The outbound link is
+    /// closed unless `is_open` is set. Returns whether the reply to a request on the inbound link uses the
+    /// outbound link.
     async fn replies_on_outbound_link(outbound: RemoteEnd, is_open: bool) -> bool {
         let mut outboxes = Outboxes::default();
         let (outbound_link, mut outbound_socket) = link_to(outbound).await;
@@ -364,7 +367,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn replies_use_the_inbound_link_if_the_outbound_link_has_another_remote_end_or_is_closed() {
+    async fn replies_use_the_inbound_link_if_the_outbound_link_is_closed_or_has_a_different_remote_end() {
         assert!(!replies_on_outbound_link(RemoteEnd { worker: 2, ..PEER }, true).await);
         assert!(!replies_on_outbound_link(RemoteEnd { incarnation: 8, ..PEER }, true).await);
         assert!(!replies_on_outbound_link(RemoteEnd { node: NodeId(3), ..PEER }, true).await);

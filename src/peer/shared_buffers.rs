@@ -9,7 +9,7 @@ use bytes::Bytes;
 pub struct SharedBuffers {
     /// The buffer of the client request or peer message that is being processed.
     registered: Bytes,
-    /// The latest copy that [`SharedBuffers::share`] has made of bytes outside `registered`.
+    /// The latest copy that [`SharedBuffers::share`] has made of bytes outside `registered_buffer`.
     copied: Bytes,
 }
 

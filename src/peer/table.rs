@@ -23,7 +23,7 @@ impl LinkStatistics {
         self.sent_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Counts a message dropped because the queue was full.
+    /// Counts a message that was dropped because the queue was full or the message was too large.
     pub fn count_dropped(&self) {
         self.dropped.fetch_add(1, Ordering::Relaxed);
     }
@@ -44,7 +44,8 @@ impl LinkStatistics {
         self.dropped.load(Ordering::Relaxed)
     }
 
-    /// The queue size, in bytes, of the link to the peer that has most recently written to its socket.
+    /// The queue size, in bytes, of one link to the peer: the link that has most recently written to its
+    /// socket.
     pub fn queued(&self) -> usize {
         self.queued.load(Ordering::Relaxed)
     }
@@ -82,7 +83,7 @@ pub struct PeerTable {
 }
 
 impl PeerTable {
-    /// An empty table for node `local_id`, which has `workers` workers.
+    /// An empty table for the node `local_id`, which has `worker_count` workers.
     pub fn new(local_id: NodeId, workers: usize) -> PeerTable {
         PeerTable { local_id, workers, peers: RwLock::default() }
     }
@@ -150,7 +151,8 @@ impl PeerTable {
         self.peers.read().get(&node).is_some_and(|peer| peer.links > 0 && peer.instance != instance)
     }
 
-    /// Records that process `instance` of `node` has answered the ping sent at `sent_at`.
+    /// Records that the process of `node` whose instance ID is `instance` has answered the ping sent at
+    /// `sent_at`.
     pub fn record_pong(&self, node: NodeId, instance: u128, sent_at: MonoMicros) {
         if let Some(peer) = self.peers.write().get_mut(&node).filter(|peer| peer.instance == instance) {
             peer.last_acked_ping = peer.last_acked_ping.max(sent_at);
@@ -162,7 +164,7 @@ impl PeerTable {
         self.peers.read().get(&node).is_some_and(|peer| peer.links > 0 && peer.last_acked_ping > since)
     }
 
-    /// Whether, for each peer, either all of this node's workers have an outbound link to it or none has.
+    /// Whether all of this node's workers have outbound links to the same set of peers.
     pub fn are_links_uniform(&self) -> bool {
         self.peers.read().values().all(|peer| peer.links == 0 || peer.links >= self.workers)
     }
@@ -188,18 +190,18 @@ mod tests {
         let (local_id, peer) = (NodeId(1), NodeId(2));
         let table = PeerTable::new(local_id, 2);
         assert!(table.is_up(local_id) && !table.is_up(peer));
-        assert!(table.record_connected(peer, 7), "the first link");
+        assert!(table.record_connected(peer, 7), "this is the first link to the peer");
         assert!(!table.is_up(peer) && !table.are_links_uniform());
         assert!(!table.record_connected(peer, 7) && table.are_links_uniform());
         assert!(table.is_up(peer) && table.all()[0].1);
         assert_eq!(table.links(), 2);
         assert!(!table.record_disconnected(peer));
         assert!(!table.is_up(peer));
-        assert!(table.record_disconnected(peer), "the last link");
+        assert!(table.record_disconnected(peer), "this was the last link to the peer");
     }
 
     #[test]
-    fn a_suspected_peer_is_down_even_if_it_is_connected() {
+    fn a_suspected_peer_counts_as_down_even_if_it_is_connected() {
         let table = PeerTable::new(NodeId(1), 1);
         table.record_connected(NodeId(2), 7);
         assert!(table.set_suspected(NodeId(2), true) && !table.set_suspected(NodeId(2), true));

@@ -29,9 +29,8 @@ impl Worker {
         }
     }
 
-    /// `ticket` identifies the request for which the store is read. If that is a peer's request for a full
-    /// record, waits until the link that will carry the reply has capacity in its send queue. Otherwise
-    /// returns at once.
+    /// Waits until the reply to the read request `ticket` can be sent. Only a peer's request for a full
+    /// record has to wait, until the link that will carry the reply has capacity in its send queue.
     pub async fn wait_for_reply_capacity(&self, ticket: Ticket) {
         while !self.has_reply_capacity(ticket) {
             self.wait_for_wakeup().await;
@@ -45,12 +44,13 @@ impl Worker {
             .is_none_or(|link| self.state.borrow().shell.outboxes.has_reply_capacity(link))
     }
 
-    /// Waits for the next call of [`Worker::resume_backpressured`]. The caller must then check the queue
-    /// capacity again.
+    /// Waits for the next call of [`Worker::resume_backpressured_requests`]. The caller must then check the
+    /// queue capacity again.
     async fn wait_for_wakeup(&self) {
         self.backpressure.tasks.set(self.backpressure.tasks.get() + 1);
-        // The timer task calls `resume_backpressured`, and runs more often while a task is waiting. Wake it
-        // now, because otherwise it would notice this task only at the end of the next event-loop iteration.
+        // The worker's timer task calls `resume_backpressured_requests`, and runs more often while any task
+        // waits for capacity. Wake the timer task now, because otherwise it would notice the new waiting task
+        // only at the end of the next event-loop iteration.
         self.wake_timer();
         self.backpressure.wakeup.notified().await;
         self.backpressure.tasks.set(self.backpressure.tasks.get() - 1);
@@ -66,7 +66,8 @@ impl Worker {
         if !self.has_backpressured() {
             return;
         }
-        // Wake the tasks unconditionally, because each checks the capacity that it needs.
+        // Wake the tasks unconditionally, because each task checks for itself whether its send queue has
+        // capacity.
         self.backpressure.wakeup.notify_waiters();
         if self.has_send_capacity() {
             self.clients.release_backpressured();

@@ -60,7 +60,8 @@ pub enum RequestOrigin {
 /// A worker's client connections.
 pub trait Clients {
     /// Starts the background tasks that exist once per node: keyspace notifications for expired keys, and the
-    /// refresh of ACL users. Only one worker runs them, so on the other workers this does nothing.
+    /// refresh of ACL users. Only one worker runs these tasks, so on the other workers this method does
+    /// nothing.
     fn start(self: Rc<Self>, worker: &Rc<Worker>);
 
     /// Takes ownership of a new RESP connection.
@@ -110,8 +111,8 @@ pub trait Clients {
         changed_by: Option<u64>,
     ) -> Vec<(ClientId, Vec<Invalidation>)>;
 
-    /// Sends `target` the invalidations that another client has redirected to it. Returns whether `target` is
-    /// still connected.
+    /// Sends the client `target` the invalidations that another client has redirected to `target`. Returns
+    /// whether `target` is still connected.
     fn invalidate_redirected(
         &self,
         worker: &Rc<Worker>,
@@ -152,8 +153,8 @@ pub trait Clients {
     /// Removes the pub/sub subscriptions that a peer has announced on `link`, which has closed.
     fn link_closed(&self, worker: &Worker, link: LinkId);
 
-    /// Continues to process the requests of connections that had to wait, for example because of
-    /// backpressure, and may now proceed.
+    /// Resumes the connections that had to wait, for example because of backpressure, and that may now
+    /// process further requests.
     fn resume(&self, tick: &mut Tick<'_>);
 
     /// Whether there are requests to [resume](Clients::resume).
@@ -168,7 +169,7 @@ pub trait Clients {
     /// Sends the replies that are ready, without blocking. Called at the end of an event-loop iteration.
     fn flush(&self, worker: &Rc<Worker>);
 
-    /// Closes connections that have exceeded a time limit, such as the one for authenticating.
+    /// Closes connections that have exceeded a time limit, such as the limit on the time to authenticate.
     fn close_overdue(&self, now: MonoMicros, config: &Config);
 
     /// Stops accepting new requests.

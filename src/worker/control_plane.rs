@@ -18,8 +18,9 @@ pub trait ControlPlane {
     /// Reports a new outbound link to `peer`, which this worker reached by dialing `target`.
     fn linked(self: Rc<Self>, peer: &AuthenticatedPeer, target: &DialTarget);
 
-    /// Reports that an outbound link to `peer` has closed. The link was opened by dialing `target`. `is_lost`
-    /// means that no newer link has replaced the closed one, so that this worker now has no link to `peer`.
+    /// Reports that an outbound link to `peer` has closed. The link was opened by dialing `target`.
+    /// `was_current_link` means that no newer link has replaced the closed one, so that this worker now has
+    /// no link to `peer`.
     fn unlinked(self: Rc<Self>, peer: NodeId, target: &DialTarget, is_lost: bool);
 
     /// Handles an encoded control plane message that arrived on `link`.

@@ -64,7 +64,8 @@ impl LargeRow {
     }
 
     /// Adds a hint for `target` to be stored with the row. The hint says that `target` has missed the write
-    /// of `key` at `missed_version`. If that write is not this row, adds nothing and returns `false`.
+    /// of `key` at `missed_version`. If this row is not the row of that write, adds nothing and returns
+    /// `false`.
     pub fn try_add_hint(&mut self, target: NodeId, key: KeyRef<'_>, missed_version: Version) -> bool {
         let is_same_row = (key.db, key.key, missed_version) == (self.db, &self.key[..], self.version);
         if is_same_row {
@@ -98,9 +99,9 @@ impl LargeRow {
 /// Interval between progress notifications to the coordinator that is waiting for a request.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Awaits `future`. Meanwhile calls `has_progress` every [`PROGRESS_INTERVAL`], and each time that it returns
-/// `true`, notifies the local or remote coordinator that is waiting for the request `ticket`. That
-/// coordinator then restarts the request's timeout.
+/// Awaits `future`, and meanwhile calls `has_progress` every [`PROGRESS_INTERVAL`]. Each time that
+/// `has_progress` returns `true`, this function notifies the local or remote coordinator that is waiting for
+/// the request `ticket`. That coordinator then restarts the request's timeout.
 pub async fn with_progress<T>(
     worker: &Rc<Worker>,
     ticket: Ticket,
@@ -133,7 +134,8 @@ pub async fn store(worker: Rc<Worker>, row: LargeRow) {
     let (node, mut previous_commits) = (Arc::clone(worker.node()), 0);
     let mut has_new_commits =
         || std::mem::replace(&mut previous_commits, node.store.commits()) != previous_commits;
-    // The first call only records the current number of commits.
+    // Any commit to the store counts as progress, because it shows that the store is still working. This
+    // first call only records the current number of commits.
     has_new_commits();
     let guard =
         with_progress(&worker, ticket, &mut has_new_commits, worker.node().large_row_lock.lock()).await;

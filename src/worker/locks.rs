@@ -1,8 +1,8 @@
 //! Per-key locks that serialize read-modify-writes across this node's workers.
 //!
-//! Keys are identified by a 64-bit hash; a collision causes needless but harmless waiting. The table of locks
-//! is divided into *stripes*, each with its own mutex. Locking or unlocking a key briefly holds the mutex of
-//! one stripe, which is rarely contended.
+//! Keys are identified by a 64-bit hash. Two keys with the same hash share one lock, which causes unnecessary
+//! waiting but no incorrect result. The table of locks is divided into *stripes*, each with its own mutex.
+//! Locking or unlocking a key briefly holds the mutex of one stripe, which is rarely contended.
 
 use gyre_cluster::coordinator::{LockRequest, LockResult, LockedKey, OpId};
 use parking_lot::Mutex;
@@ -36,7 +36,7 @@ impl Default for NodeKeyLocks {
 
 impl NodeKeyLocks {
     /// Acquires the lock of `key_hash` if the lock is free. If it is held, the wait policy in `request`
-    /// decides whether `waiter` is queued for the lock or the request is rejected.
+    /// determines whether `waiter` is queued for the lock or the request is rejected.
     pub fn lock(&self, key_hash: u64, waiter: LockWaiter, request: LockRequest) -> LockResult {
         let Some(stripe) = self.stripe(key_hash) else { return LockResult::Acquired };
         let mut stripe = stripe.lock();

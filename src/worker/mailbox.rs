@@ -10,8 +10,8 @@ use crate::worker::Worker;
 pub type MailboxTask = Box<dyn FnOnce(&Rc<Worker>) + Send>;
 
 /// The sending side of a worker's mailbox. The channel is unbounded, but the number of tasks in it is limited
-/// by `maxclients`, the number of peers and the number of operations in flight. Anti-entropy cannot fill it
-/// either, because each peer has only one or two anti-entropy requests outstanding.
+/// by `maxclients`, the number of peers and the number of operations in flight. Anti-entropy adds only a few
+/// tasks, because each peer has only one or two anti-entropy requests outstanding.
 pub type Mailbox = UnboundedSender<MailboxTask>;
 
 /// Creates a mailbox and its receiver.

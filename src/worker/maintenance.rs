@@ -24,7 +24,7 @@ pub struct AnnouncedStoreState {
     is_low: AtomicBool,
 }
 
-/// Runs the maintenance loop of `node`'s store until `stop` is set.
+/// Runs the maintenance loop of `node`'s store until `should_stop` is set.
 pub fn run(node: &Node, stop: &AtomicBool) {
     while !stop.load(Ordering::Acquire) {
         thread::park_timeout(INTERVAL);
@@ -87,9 +87,10 @@ pub fn warning(node: &Node) -> Option<String> {
     Some(format!("{message} ({dir}: {} MiB free, disk-reserve {} MiB)", free >> 20, reserve >> 20))
 }
 
-/// Logs a failed store operation. Two kinds of error are logged only at debug level. The first is that the
-/// store has failed or is full, which [`announce_state`] already logs once. The second is a read of an
-/// [incomplete](StorageError::Incomplete) slot, which is harmless because other replicas serve the read.
+/// Logs a failed store operation. Two kinds of error are logged only at debug level. The first kind means
+/// that the store has failed or is full, which [`announce_state`] already logs once. The second kind is the
+/// rejected read of an [incomplete](StorageError::Incomplete) slot. That error is harmless, because other
+/// replicas serve the read.
 pub fn log_error(error: &StorageError, operation: &str) {
     match error {
         StorageError::Poisoned { .. } | StorageError::Full { .. } | StorageError::Incomplete => {

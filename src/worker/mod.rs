@@ -46,8 +46,8 @@ use crate::worker::shell::WorkerShell;
 pub use shell::tag_of;
 pub use start::start;
 
-/// The maximum delay with which the coordinator handles a deadline. Allowing this delay lets one wakeup of
-/// the timer handle many deadlines under load.
+/// The coordinator may handle a deadline up to this much too late. Allowing this delay lets one wakeup of the
+/// timer handle many deadlines under load.
 const TIMER_GRANULARITY: Duration = Duration::from_millis(5);
 
 /// One worker. Confined to its thread, where tasks share it through `Rc`.
@@ -98,15 +98,16 @@ impl Future for OutcomeFuture {
     }
 }
 
-/// The worker's coordinator, which is a pure core, and the shell that performs the coordinator's I/O.
+/// The worker's coordinator, which is a *core* (a sans-I/O state machine), and the shell that performs the
+/// coordinator's I/O.
 struct State {
     core: Coordinator,
     shell: WorkerShell,
 }
 
-/// The context of one *step*: a piece of synchronous work that has exclusive access to the worker's
-/// coordinator and shell. An event-loop iteration (tick) consists of many steps, so despite the name, a
-/// `Tick` lasts for only a part of an iteration.
+/// A handle that gives exclusive access to the worker's coordinator and shell during an event-loop iteration
+/// (tick). An iteration consists of many *steps*, which are pieces of synchronous work. Each step receives
+/// its own handle.
 pub struct Tick<'a> {
     pub core: &'a mut Coordinator,
     pub shell: &'a mut WorkerShell,
@@ -201,8 +202,8 @@ impl Worker {
     }
 
     /// Starts an operation on behalf of an async task, and returns a future of the operation's outcome. The
-    /// closure `start` must pass the [`Tag`] that it receives to the coordinator, because the tag routes the
-    /// outcome to the future.
+    /// closure `start` receives a [`Tag`], and must pass that tag to the coordinator, because the tag routes
+    /// the outcome to the future.
     pub fn execute(
         self: &Rc<Self>,
         start: impl FnOnce(&mut Coordinator, &mut WorkerShell, Now, Tag),

@@ -105,16 +105,17 @@ pub struct Node {
     started: Instant,
     /// 40 hex digits that change with every start (`run_id` in `INFO`).
     pub run_id: String,
-    /// Set on SIGTERM: the node accepts no new connections, and then stops.
+    /// Set on SIGTERM or SIGINT: the node accepts no new connections, and then stops.
     pub stopping: AtomicBool,
-    /// Set while `max-data` is reached and no key can be evicted. This node then rejects client writes that
-    /// add data, but still accepts rows from peers, including tombstones.
+    /// Set while the size of the data is at or above the `max-data` limit and no key can be evicted. This
+    /// node then rejects client writes that add data, but still accepts rows from peers, including
+    /// tombstones.
     pub is_over_max_data: AtomicBool,
     /// The fatal error that is stopping the process, if any. The operator must fix its cause.
     pub fatal_error: OnceLock<String>,
     /// Set if the process must exit and restart with an empty store ([`crate::control::rejoin`]).
     pub rejoining: AtomicBool,
-    /// The store state that was last announced.
+    /// The store's health as it was last logged and reported to the workers and peers.
     pub announced_store_state: AnnouncedStoreState,
     /// Serializes topology changes.
     topology_lock: Mutex<()>,
@@ -230,9 +231,8 @@ impl Node {
     }
 
     /// The incarnation number of this process, which increases at every start. It also increases at runtime
-    /// if the cluster has seen a higher number for this node. That can happen if the node used the higher
-    /// number before it lost its disk, or if a process that ran on another copy of the data directory used
-    /// it.
+    /// if the cluster has seen a higher number for this node. The higher number may have been used by this
+    /// node before it lost its disk, or by a process that ran on another copy of the data directory.
     pub fn incarnation(&self) -> u64 {
         self.identity.incarnation()
     }
@@ -263,8 +263,8 @@ impl Node {
         let _ = signal_hook::low_level::raise(signal_hook::consts::SIGTERM);
     }
 
-    /// Whether the process of `member` that has the incarnation number `incarnation` is an expired member:
-    /// the node was down for longer than the grace period, and has not yet rejoined with an empty store.
+    /// Whether the node `member`, running with the incarnation number `incarnation`, is an expired member: it
+    /// was down for longer than the grace period, and has not yet rejoined with an empty store.
     pub fn is_expired_member(&self, member: NodeId, incarnation: u64) -> bool {
         let topology = self.topology.load();
         (**topology).as_ref().is_some_and(|topology| topology.is_expired(member, incarnation))
@@ -309,14 +309,14 @@ impl Node {
         self.is_expired_member(self.id, self.incarnation())
     }
 
-    /// This node's own entry for the topology.
+    /// Builds this node's own entry in the topology's list of members.
     pub fn member(&self) -> Member {
         let config = self.config.load();
         let host = |announced: &Option<String>, bound| {
             announced.clone().unwrap_or_else(|| default_advertised_host(bound))
         };
-        // In protected mode without a password, the node rejects remote clients, so advertise an address that
-        // local clients can use.
+        // In protected mode (Redis's `protected-mode`) without a password, the node rejects remote clients,
+        // so advertise an address that local clients can use.
         let is_local_only = config.protected_mode && config.requirepass.is_empty();
         let client_bind = if is_local_only { config.bind.local_ip() } else { config.bind.remote_ip() };
         let peer_bind = peer_bind(&config).map_or(client_bind, |addresses| addresses.remote_ip());
@@ -505,7 +505,7 @@ mod tests {
     use crate::worker::mailbox::mailbox;
 
     #[test]
-    fn a_flush_interrupted_by_a_crash_takes_effect_after_the_restart() {
+    fn a_flushdb_that_was_interrupted_by_a_crash_takes_effect_after_the_restart() {
         let config = Config { workers: 1, ..Config::default() };
         let flush_version = Version { hlc: Hlc(7), node: 1 };
         let mut topology = Topology::bootstrap(1, &config.cluster_name, 3, []);

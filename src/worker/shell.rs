@@ -31,12 +31,14 @@ use crate::worker::node::Node;
 /// async task. Otherwise it is a command of a client session.
 const TASK_TAG_BIT: u64 = 1 << 63;
 
-/// The tag for the command with the number `sequence` on the client connection with the index `index`.
+/// The tag of a client command, which is identified by the index of its connection and by its sequence number
+/// on that connection.
 pub fn tag_of(index: u32, sequence: u32) -> Tag {
     Tag(u64::from(index) << 32 | u64::from(sequence))
 }
 
-/// The inverse of [`tag_of`]: the connection index and sequence number. `None` if `tag` belongs to a task.
+/// The inverse of [`command_tag`]: the connection index and sequence number. `None` if `tag` belongs to a
+/// task.
 pub fn session_of(tag: Tag) -> Option<(u32, u32)> {
     if tag.0 & TASK_TAG_BIT != 0 {
         return None;
@@ -47,8 +49,8 @@ pub fn session_of(tag: Tag) -> Option<(u32, u32)> {
 
 /// Number of read-modify-writes after which an event-loop iteration ends early. Each read-modify-write takes
 /// two network hops: to the primary, and from there to the other replicas. If an iteration could start any
-/// number of them, each node on that path would sit idle while the node before it processed a whole batch.
-/// Shorter iterations let the nodes work at the same time.
+/// number of them, each node on that path would be idle while the previous node on the path processed a whole
+/// batch. Shorter iterations let the nodes work at the same time.
 const RMWS_PER_TICK_MAX: usize = 32;
 /// When a key is logged, it is truncated to this many bytes.
 const LOGGED_KEY_BYTES_MAX: usize = 128;
@@ -110,7 +112,8 @@ impl BatchEntry {
     }
 }
 
-/// The buffered effects of one worker's coordinator. See the module documentation.
+/// The shell of one worker. It buffers the effects that the worker's coordinator produces, until the end of
+/// the event-loop iteration.
 pub struct WorkerShell {
     worker: usize,
     node: Arc<Node>,
@@ -123,8 +126,8 @@ pub struct WorkerShell {
     /// of its command. The outcome of a write may also have a [`Receipt`], which describes how far the write
     /// has been replicated.
     pub finished: Vec<((u32, u32), Outcome, Option<Receipt>)>,
-    /// Operations of this worker that have been granted the key lock that they waited for, each with the hash
-    /// of the key.
+    /// The operations of this worker that were waiting for a key lock and have now been granted it. Each is
+    /// listed with the hash of its key.
     pub granted_locks: Vec<(OpId, u64)>,
     /// Number of read-modify-writes that this iteration has started locally or forwarded to their primaries.
     rmws_started: usize,
@@ -151,7 +154,7 @@ pub struct WorkerShell {
 }
 
 impl WorkerShell {
-    /// Creates the shell for the coordinator of worker `worker`.
+    /// Creates the shell for the coordinator of the worker with the index `worker_index`.
     pub fn new(worker: usize, node: Arc<Node>) -> WorkerShell {
         WorkerShell {
             worker,
@@ -193,8 +196,8 @@ impl WorkerShell {
         self.rmws_started = 0;
     }
 
-    /// Whether the iteration may end: no outcome remains to be delivered, no operation to be resumed with a
-    /// granted lock, and no batch entry to be committed.
+    /// Whether the iteration may end: all outcomes have been delivered, all operations that were granted a
+    /// lock have been resumed, and all batch entries have been committed.
     pub fn is_idle(&self) -> bool {
         self.finished.is_empty() && self.granted_locks.is_empty() && self.batch_entries.is_empty()
     }

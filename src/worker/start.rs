@@ -25,9 +25,9 @@ const BACKGROUND_NICENESS: i32 = 5;
 /// How long commands in progress may take to finish during shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs worker `index` of `node` on this thread, serving `clients` until shutdown. `tasks` is the receiving
-/// end of the worker's mailbox. `on_start` is called once the worker has been created, and may spawn
-/// additional async tasks.
+/// Runs worker `index` of `node` on this thread, serving `clients` until shutdown. `mailbox_receiver` is the
+/// receiving end of the worker's mailbox. `on_start` is called once the worker has been created, and may
+/// spawn additional async tasks.
 pub fn start(
     index: usize,
     node: Arc<Node>,
@@ -81,8 +81,8 @@ async fn run(
     let mut core =
         Coordinator::new(core_config, Arc::clone(&node.clock), Arc::clone(&node.rings.load().routing));
     core.resume_at_epoch(node.routed_since());
-    // Recovering unfinished transactions requires sending requests to peers. Worker 0 runs the control plane
-    // and has no links for such requests, so worker 1 does the recovery.
+    // Recovering unfinished transactions requires sending requests to peers. The links of worker 0 carry only
+    // control plane traffic, so worker 1 does the recovery.
     if index == 1 {
         core.recover_transactions(node.now());
     }
@@ -112,8 +112,8 @@ async fn run(
 }
 
 /// The coordinator's timer loop. It calls [`Coordinator::tick`] at each of the coordinator's deadlines, and
-/// periodically if there is none. It sleeps between these calls instead of polling, because every call costs
-/// an event-loop iteration.
+/// periodically if there is none. It sleeps until the next deadline instead of calling the coordinator at
+/// short intervals, because every call causes an event-loop iteration.
 async fn run_timer(worker: Rc<Worker>) {
     loop {
         let now = worker.now().mono;
@@ -143,8 +143,8 @@ async fn close_overdue(worker: Rc<Worker>) {
 /// Waits a bounded time for commands in progress to finish, then closes all connections.
 async fn stop(worker: &Rc<Worker>) {
     worker.clients.stop_accepting();
-    // `Worker::operations` includes the operations that peers have forwarded to this node. These must finish
-    // too, because clients of those peers are waiting for the results.
+    // `Worker::operations_in_flight` includes the operations that peers have forwarded to this node. These
+    // must finish too, because clients of those peers are waiting for the results.
     let is_busy = || worker.clients.are_busy() || worker.operations() > 0;
     let drained = async {
         loop {

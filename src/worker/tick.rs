@@ -25,7 +25,7 @@ impl Worker {
     pub(super) async fn run_tick_loop(self: Rc<Self>) {
         loop {
             self.tick_wakeup.notified().await;
-            // The iteration may already have been ended early by `end_tick_if_full`.
+            // The iteration may already have been ended early by `end_tick_at_rmw_limit`.
             if self.is_tick_end_due.get() {
                 self.end_tick();
             }
@@ -71,7 +71,7 @@ impl Worker {
 
     /// Persists an upper bound on all timestamps that this node has assigned, before any of those timestamps
     /// is sent to a peer. This is done even if no row is stored locally. After a restart, the node therefore
-    /// never assigns a timestamp below that of an acknowledged write.
+    /// never assigns a timestamp below that of a write that it has acknowledged.
     ///
     /// A store that rejects all writes after a failure cannot persist the bound. The node then relies on the
     /// cluster time instead. After the restart, it waits until a majority of the members agrees on the time,
@@ -96,6 +96,7 @@ impl Worker {
         for ((index, sequence), outcome, receipt) in finished.drain(..) {
             self.clients.complete(index, sequence, &outcome, receipt, tick);
         }
+        // Keep the vector's allocation for reuse, unless new outcomes have been added in the meantime.
         if tick.shell.finished.is_empty() {
             tick.shell.finished = finished;
         }
@@ -123,8 +124,9 @@ impl Worker {
         // Sorting makes the reads of one key adjacent, so that `read_from_disk` reads the record only once
         // for all of them.
         reads.sort_by_key(|read| read.key.key().hash64());
-        // Waking a thread costs more than a read from the page cache, so fast reads are batched. Slow reads
-        // are spread over threads to run in parallel.
+        // Waking a thread costs more than a read from the page cache. So if recent reads were fast, one
+        // thread gets many reads. If they were slow, the reads are spread over the threads, to run in
+        // parallel.
         let reads_per_batch =
             usize::try_from(READ_BATCH_DURATION.as_micros() / self.read_latency.get().as_micros().max(1));
         let batch_size = reads.len().div_ceil(DISK_THREADS_MAX).max(reads_per_batch.unwrap_or(1));
@@ -196,14 +198,14 @@ fn commit(tick: &mut Tick<'_>) {
     }
 }
 
-/// Waits until the send queue to the requesting peer has room for the reply, and then performs `read`.
+/// Waits until the send queue to the requesting peer has capacity for the reply, and then performs `read`.
 async fn read_after_backpressure(worker: Rc<Worker>, read: DiskRead) {
     worker.wait_for_reply_capacity(read.ticket).await;
     read_from_disk(worker, vec![read]).await;
 }
 
-/// Limits the memory that a batch of disk reads uses. Once the records that it has read add up to this many
-/// bytes, they are passed to the coordinator before the remaining reads of the batch continue.
+/// Limits the memory that a batch of disk reads uses. Once the records that have been read add up to this
+/// many bytes, they are passed to the coordinator before the remaining reads of the batch continue.
 const READ_BATCH_BYTES_MAX: usize = 16 << 20;
 
 async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {

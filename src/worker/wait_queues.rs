@@ -36,7 +36,8 @@ impl WaitCondition {
     }
 }
 
-/// A value that identifies the newest entry of a stream; 0 if the stream is empty.
+/// The timestamp of the version of a stream's newest entry, which serves to identify that entry; 0 if the
+/// stream is empty.
 pub fn newest_entry(record: &Record) -> u64 {
     let newest = record
         .elements()
@@ -72,7 +73,8 @@ pub struct WaitQueues {
     count: AtomicUsize,
     /// The sequence number for the next waiter's [`QueuePosition`].
     next: AtomicU64,
-    /// Remote waiters (clients of other nodes), by ID. Dropping the sender removes the waiter from its queue.
+    /// Remote waiters (clients of other nodes), by ID. Dropping a sender cancels the waiter, which then
+    /// leaves its queue.
     remote_waiters: Mutex<HashMap<u64, oneshot::Sender<()>>>,
 }
 
@@ -81,14 +83,14 @@ pub struct TouchedKeys {
     hashes: BTreeSet<u64>,
     /// The sequence number that the next waiter would have received when `hashes` was computed. A waiter with
     /// this number or a higher one joined later, so `hashes` may lack its key. If such a waiter checked its
-    /// key before the commit, it would miss the new data. So [`WaitQueues::committed`] also checks the queues
-    /// of all such waiters.
+    /// key before the commit, it would miss the new data. So [`WaitQueues::wake_after_commit`] also checks
+    /// the queues of all such waiters.
     next: u64,
 }
 
 impl WaitQueues {
     /// Joins the queue of `key` to wait for `condition`, behind all waiters that began to wait before the
-    /// time `since`.
+    /// time `waiting_since`.
     pub fn join<'a>(
         &'a self,
         store: &'a Store,
@@ -104,9 +106,9 @@ impl WaitQueues {
         let mut keys = self.keys.lock();
         let queue = keys.entry(hash).or_default();
         queue.waiters.insert(position, blocked);
-        // The data may have arrived since the client checked. If the record is not in memory, do not wake the
-        // waiter: the record may never be cached, so the waiter would be woken each time it rejoined, and
-        // would retry forever.
+        // The data may have arrived since the client last tried its command. If the record is not in memory,
+        // do not wake the waiter: the record may never be cached, so the waiter would be woken each time it
+        // rejoined, and would retry forever.
         if store
             .try_read(key)
             .is_ok_and(|record| record.is_some_and(|record| condition.is_met_by(&record, now)))
@@ -129,8 +131,8 @@ impl WaitQueues {
         self.remote_waiters.lock().remove(&waiter_id);
     }
 
-    /// Selects the keys that have waiters from `hashes`, the hashes of the keys that a commit will write.
-    /// Call this before the commit, and pass the result to [`WaitQueues::committed`] afterwards.
+    /// Given the `hashes` of the keys that a commit will write, returns those keys that have waiters. Call
+    /// this before the commit, and pass the result to [`WaitQueues::wake_after_commit`] afterwards.
     pub fn touched(&self, hashes: impl Iterator<Item = u64>) -> TouchedKeys {
         let next = self.next.load(Ordering::SeqCst);
         if self.count.load(Ordering::SeqCst) == 0 {
@@ -142,7 +144,7 @@ impl WaitQueues {
         TouchedKeys { hashes, next }
     }
 
-    /// After a commit, wakes the waiters that it may have unblocked.
+    /// Wakes the waiters that the commit which has just finished may have unblocked.
     pub fn committed(&self, store: &Store, now: UnixMillis, TouchedKeys { hashes, next }: TouchedKeys) {
         if hashes.is_empty() && next == self.next.load(Ordering::SeqCst) {
             return;
@@ -185,7 +187,7 @@ impl WaitQueue {
     }
 }
 
-/// A position in a wait queue, released on drop.
+/// A waiter's position in a wait queue. Dropping the entry removes the waiter from the queue.
 pub struct WaitQueueEntry<'a> {
     queues: &'a WaitQueues,
     hash: u64,
@@ -295,7 +297,7 @@ mod tests {
         let condition = WaitCondition { kind: ElementKind::Stream, last_seen_entry: Some(seen) };
         let readers = [1, 2].map(|since| queues.join(&store, NOW, key, condition, Hlc(since)));
         assert!(readers.iter().all(|reader| !is_woken(reader)));
-        // Consumer group metadata does not wake readers.
+        // An element of the kind `Stream` holds metadata, such as consumer groups. It does not wake readers.
         push(&queues, &store, 2, b"k", ElementKind::Stream);
         assert!(readers.iter().all(|reader| !is_woken(reader)));
         push(&queues, &store, 3, b"k", ElementKind::StreamEntry);

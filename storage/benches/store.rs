@@ -2,10 +2,10 @@
 //!
 //! `cargo bench -p gyre-storage --features rocksdb --bench store -- [seconds] [threads] [hot | commit]`
 //!
-//! `seconds` is the duration of the longest timed measurements, and `threads` is the number of threads that
-//! commit. With `hot`, only reads of cached keys and the computation of ring positions are measured. With
-//! `commit`, only commits are measured. In the output, "engine" means that the reads go to RocksDB instead of
-//! the row cache.
+//! `seconds` is how long each time-limited measurement runs, although some run for only a half or a quarter
+//! of that time. `threads` is the number of threads that commit. With `hot`, only reads of cached keys and
+//! the computation of ring positions are measured. With `commit`, only commits are measured. In the output,
+//! "engine" means that the reads go to RocksDB instead of the row cache.
 #![allow(clippy::indexing_slicing, reason = "a benchmark may panic")]
 
 use std::time::{Duration, Instant};
@@ -144,6 +144,7 @@ fn push_only(duration: Duration) -> u64 {
     rows
 }
 
+/// Commits batches of `batch_rows` random rows for `duration`. Returns the number of rows.
 fn commits(store: &Store, thread: u64, duration: Duration, batch_rows: u64) -> u64 {
     let mut random = Random(0x9e37_79b9 + thread);
     let mut batch = store.batch();

@@ -33,7 +33,8 @@ fn main() {
     }
 }
 
-/// Measures a sweep of `due` expired keys, in a store that also has `later` keys that expire later.
+/// Measures a sweep in a store that has `expired_keys` keys that have expired, and `unexpired_keys` keys that
+/// expire later.
 fn run_case(due: u64, later: u64) {
     let dir = tempfile::tempdir().expect("a directory");
     let options = StoreOptions { fsync: FsyncPolicy::EverySecond, ..StoreOptions::new(dir.path()) };
@@ -57,7 +58,7 @@ fn run_case(due: u64, later: u64) {
     );
 }
 
-/// Sweeps all keys that have expired at [`SOON`]. Returns the number of swept keys and the time taken.
+/// Sweeps all keys that have expired at [`SWEEP_TIME`]. Returns the number of swept keys and the time taken.
 fn sweep(store: &Store) -> (usize, Duration) {
     let (started, mut swept, mut pass) = (Instant::now(), 0, Some(SweepPass::default()));
     while let Some(from) = pass {

@@ -70,6 +70,8 @@ fn open(dir: &std::path::Path) -> Store {
     Store::open(&StoreOptions { fsync: FsyncPolicy::EverySecond, ..StoreOptions::new(dir) }).expect("a store")
 }
 
+/// Writes a random value to each of `keys`. `timestamp_high` provides the upper 32 bits of the rows'
+/// timestamps, so a call with a higher number overwrites the values of earlier calls.
 fn put(store: &Store, keys: impl Iterator<Item = Vec<u8>>, hlc: u64) {
     let (mut batch, mut random) = (store.batch(), Random(hlc + 7));
     for (number, key) in keys.enumerate() {
@@ -119,7 +121,8 @@ fn measure_tree(name: &str, key: fn(u64) -> Vec<u8>) {
     timed("full rebuild, after compaction", || store.refresh_tree(usize::MAX)).expect("hashing");
     let after = store.tree_stats();
     println!("  ({} keys in {} slots)", after.keys_hashed - before.keys_hashed, before.stale_slots);
-    timed("digest of the ring, nothing dirty", || store.range_digests(&[PrefixRange::ALL])).expect("digests");
+    timed("digest of the whole ring, with no dirty segments", || store.range_digests(&[PrefixRange::ALL]))
+        .expect("digests");
     let slots: Vec<Slot> = {
         let mut slots: Vec<Slot> = (0..256).map(|number| slot_of(&key(number))).collect();
         slots.sort_unstable();
@@ -127,7 +130,7 @@ fn measure_tree(name: &str, key: fn(u64) -> Vec<u8>) {
         slots
     };
     let segments: Vec<PrefixRange> = slots.iter().flat_map(|slot| segments_of(*slot)).collect();
-    timed(&format!("{} segment digests, nothing dirty", segments.len()), || {
+    timed(&format!("digests of {} segments, none of them dirty", segments.len()), || {
         store.range_digests(&segments).expect("digests")
     });
     put(&store, (0..1_000).map(|number| key(number * 997 % KEYS)), 2);
@@ -138,7 +141,7 @@ fn measure_tree(name: &str, key: fn(u64) -> Vec<u8>) {
     .expect("hashing");
     println!("  ({} keys)", store.tree_stats().keys_hashed - dirty.keys_hashed);
     drop(store);
-    timed("open with existing trees", || drop(open(dir.path())));
+    timed("reopen the store, whose trees are already built", || drop(open(dir.path())));
 }
 
 fn segments_of(slot: Slot) -> impl Iterator<Item = PrefixRange> {
@@ -178,7 +181,7 @@ fn commits_during_hashing(duration: Duration) {
     }
 }
 
-/// Commits rows for `duration`, and returns their number. Meanwhile, another thread hashes
+/// Commits rows for `duration`, and returns the number of committed rows. Meanwhile, another thread hashes
 /// `segments_per_second` dirty segments per second, or as many as it can if that argument is `None`.
 fn commits(store: &Store, duration: Duration, hlc: u64, segments_per_second: Option<u64>) -> u64 {
     const STEPS_PER_SECOND: u64 = 10;

@@ -33,7 +33,7 @@ pub struct AccessReport {
 }
 
 /// The table of access statistics. Allocates and records nothing until it is
-/// [turned on](AccessStats::enable).
+/// [enabled](AccessStats::enable).
 #[derive(Debug, Default)]
 pub struct AccessStats {
     buckets: OnceLock<Box<[Bucket]>>,
@@ -46,7 +46,7 @@ pub struct AccessStats {
 #[repr(align(64))]
 struct Bucket([AtomicU64; WAYS]);
 
-/// The content of one way of a bucket. In an empty way, `second` is 0.
+/// The content of one way of a bucket. In an empty way, `last_read_second` is 0.
 #[derive(Clone, Copy, Debug, Default)]
 struct AccessEntry {
     /// The time of the key's last read, in seconds since the Unix epoch.
@@ -58,7 +58,7 @@ struct AccessEntry {
 
 impl AccessStats {
     /// Enables recording. Reads are recorded with the time `now` until the next call. The first call
-    /// allocates the table, whose size in bytes is `bytes`. Each key takes eight bytes of it.
+    /// allocates a table of `table_bytes` bytes, in which each key takes eight bytes.
     pub fn enable(&self, now: UnixMillis, bytes: usize) {
         let buckets = (bytes / size_of::<Bucket>()).max(1);
         self.buckets.get_or_init(|| std::iter::repeat_with(Bucket::default).take(buckets).collect());
@@ -97,8 +97,8 @@ impl AccessStats {
         self.update(hash, |own| own.max(reads));
     }
 
-    /// Returns the end of the second in which the key was last read, and the key's recent read count. An
-    /// unknown key is treated as last read in second 0, with a count of 0.
+    /// Returns the time of the key's last read, rounded up to the last millisecond of that second, and the
+    /// key's recent read count. An unknown key is treated as last read in second 0, with a count of 0.
     pub(crate) fn get(&self, hash: u64) -> (UnixMillis, u16) {
         let entry = self.find(hash).map(|(_, entry)| entry).unwrap_or_default();
         (
@@ -140,7 +140,8 @@ impl AccessEntry {
         u64::from(self.second) << 32 | u64::from(self.reads) << 16 | u64::from(u16::from_le_bytes(self.tag))
     }
 
-    /// The read count at the time `second`, halved for every [`HALF_LIFE_SECONDS`] since the last read.
+    /// The read count at the time `current_second`, halved for every [`HALF_LIFE_SECONDS`] since the last
+    /// read.
     fn reads_at(self, second: u32) -> u16 {
         self.reads.checked_shr(second.saturating_sub(self.second) / HALF_LIFE_SECONDS).unwrap_or(0)
     }

@@ -228,9 +228,9 @@ impl Batch {
         if is_patch { &self.patches } else { &self.data }
     }
 
-    /// For the expiry sweeper: overwrites a stored row with `swept`, which has the same version but no longer
-    /// holds the expired values. Adds an expiry index entry if a later sweep is needed. [`Batch::staged`]
-    /// does not return the row, because the expiry sweeper updates the cache itself.
+    /// For the expiry sweeper: overwrites a stored row with `swept_row`, which has the same version but no
+    /// longer holds the expired values. Adds an expiry index entry if a later sweep is needed.
+    /// [`Batch::staged`] does not return the row, because the expiry sweeper updates the cache itself.
     pub(crate) fn put_swept(&mut self, swept: &Row<'_>) {
         self.data.push(TAG_PUT);
         put_varint(&mut self.data, row_key_bytes(swept));
@@ -248,8 +248,9 @@ impl Batch {
         put_varint(&mut self.data, 0);
     }
 
-    /// Adds a hint that node `target` missed a write of `key` with timestamp `missed`. It replaces any
-    /// earlier hint for the same node and key. `sequence` is a number that distinguishes it from such hints.
+    /// Adds a hint that node `target` missed the write of `key` at `missed_timestamp`. The new hint replaces
+    /// any earlier hint for the same node and key. `sequence` is a number that distinguishes the new hint
+    /// from the earlier ones.
     pub(crate) fn put_hint(&mut self, target: u64, key: KeyRef<'_>, missed: Hlc, sequence: u64) {
         self.begin_put(Family::Hints, hints::key_bytes(key));
         hints::put_key(&mut self.data, target, key);
@@ -264,8 +265,8 @@ impl Batch {
         self.hints_dropped += 1;
     }
 
-    /// Marks `slot` for repair: some node missed a write with a timestamp up to `missed`, and no hint
-    /// identifies the key.
+    /// Marks `slot` for repair: some node missed a write with a timestamp up to `missed_timestamp`, and no
+    /// hint records which key was written.
     pub(crate) fn mark_for_repair(&mut self, slot: Slot, missed: Hlc) {
         self.put_meta(&hints::repair_mark_name(slot), &missed.0.to_be_bytes());
         self.repair_marks.push(slot);
@@ -418,7 +419,8 @@ impl Batch {
         self.staged.iter().for_each(|staged| cache.abandon(staged.hash));
     }
 
-    /// Returns the scratch buffer, and an iterator that yields the staged rows in chunks of `chunk_size`.
+    /// Returns the reusable buffer for building row cache entries, and an iterator that yields the staged
+    /// rows in chunks of `chunk_size`.
     pub(crate) fn staged(
         &mut self,
         chunk_size: usize,
@@ -457,7 +459,8 @@ impl LongString {
         (*self.string).as_ref()
     }
 
-    /// One batch per part, encoded lazily.
+    /// Returns one encoded batch for each part of the string. Each batch is encoded only when the iterator
+    /// reaches it.
     fn parts(&self) -> impl Iterator<Item = Vec<u8>> {
         let (key, body) = (KeyRef::new(self.db, &self.key), Body::Value(self.bytes()));
         let row = Row { key, cell: Cell::Register, version: self.version, expiry: None, body };

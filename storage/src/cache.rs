@@ -2,12 +2,12 @@
 //! to read from disk to update it.
 //!
 //! Keys hash to *stripes* (one lock and one table each) and to *groups* within a stripe. A group counts the
-//! rows whose commit has begun (`started`) and those whose commit has finished (`finished`). A row that has
-//! begun but not finished is *in flight*. The group's high-water mark (*mark*) is the highest version of a
-//! finished row. The *engine* is the storage engine behind the cache, normally RocksDB.
+//! rows whose commit has begun (`rows_started`) and those whose commit has finished (`rows_finished`). A row
+//! whose commit has begun but not finished is *in flight*. The group's high-water mark (*mark*) is the
+//! highest version of a finished row. The *engine* is the storage engine behind the cache, normally RocksDB.
 //!
 //! - **Write.** A commit registers its rows ([`RowCache::begin`]), writes them to the engine, and then
-//!   finishes each row ([`RowCache::finish`]). Finishing raises the mark and, under the stripe lock, merges
+//!   *finishes* each row ([`RowCache::finish`]). Finishing raises the mark and, under the stripe lock, merges
 //!   the row into the key's entry, if there is one. If there is none, a register row creates an entry, but
 //!   only if its version is above the previous mark and no other row of the group is in flight. The row is
 //!   then provably the key's newest, and it supersedes all counter and sibling cells.
@@ -17,15 +17,15 @@
 //! - **Delete.** [`crate::Store::delete_fallback_rows`] deletes rows from the engine. The group counts the
 //!   deletion as one row in flight. The deletion begins only while no row of the group is in flight
 //!   ([`RowCache::begin_exclusive`]), so every row that it deletes has finished. It ends by removing the
-//!   entry ([`RowCache::remove`]). A reader that may have read the deleted rows took its ticket before the
-//!   deletion ended, so its result is not cached. A row that finishes during the deletion is merged into the
-//!   old entry and removed with it. If a peer sends a deleted row again, the row is not above the mark, so it
-//!   creates no entry.
+//!   entry ([`RowCache::finish_deletion`]). A reader that may have read the deleted rows took its ticket
+//!   before the deletion ended, so its result is not cached. A row that finishes during the deletion is
+//!   merged into the old entry and removed with it. If a peer sends a deleted row again, the row is not above
+//!   the mark, so it creates no entry.
 //! - **Expiry sweep.** [`crate::Store::sweep`] replaces an expired row with a tombstone of the same version.
 //!   A sweep follows the same steps as a deletion, but puts the tombstone into the entry instead of removing
 //!   the entry. If a peer sends the expired row again, the entry may hold the tombstone while the engine
-//!   holds the expired row, or the reverse, until the next sweep. Readers cannot observe any of this, because
-//!   the key is expired in either form.
+//!   holds the expired row, or the reverse, until the next sweep. Readers cannot observe the difference,
+//!   because the key is expired in either form.
 //! - **Absent keys.** A Bloom filter ([`key_filter`]) tracks which keys the engine may have. A row's key is
 //!   added when its commit begins, before the row is written. So a key that is not in the filter has no
 //!   visible row, and a lookup returns [`Lookup::Absent`] at once. The filter also shows when a row is the
@@ -38,7 +38,7 @@
 //! Each stripe has a budget in bytes, and evicts entries with the CLOCK algorithm to stay within it.
 //!
 //! For each write, the cache also reports the change in the key's *effective expiry*: the time from which the
-//! key no longer exists for reads. The store uses this to maintain its [key counts](crate::key_counts).
+//! key no longer exists for reads. The store needs these reports for its [key counts](crate::key_counts).
 
 mod elements;
 mod entry;
@@ -99,7 +99,7 @@ pub(crate) struct RowCache {
 pub(crate) struct WriteTicket {
     /// Whether the Bloom filter has shown that the key had no earlier row.
     is_first: bool,
-    /// The group's `started` counter, or `None` if another row of the group was in flight.
+    /// The group's `rows_started` counter, or `None` if another row of the group was in flight.
     sole_writer_at: Option<u64>,
 }
 
@@ -117,7 +117,7 @@ pub(crate) enum Lookup {
 /// The state of a key's group before the engine was read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MissTicket {
-    /// The group's `started` counter, or `None` if a row of the group was in flight.
+    /// The group's `rows_started` counter, or `None` if a row of the group was in flight.
     idle_at: Option<u64>,
 }
 
@@ -136,7 +136,7 @@ struct Stripe {
 
 #[expect(clippy::indexing_slicing, reason = "the indexes of a GroupLocation are always in range")]
 impl RowCache {
-    /// Creates a cache of about `bytes_max` bytes for a store that has no version above `mark`.
+    /// Creates a cache of about `bytes_max` bytes for a store that has no version above `initial_mark`.
     pub(crate) fn new(bytes_max: usize, mark: Version) -> RowCache {
         let stripe = || {
             Mutex::new(Stripe {
@@ -201,6 +201,7 @@ impl RowCache {
             let stripe: Option<&MutexGuard<'_, Stripe>> = stripe.as_ref();
             *entry = stripe.and_then(|stripe| stripe.table.find(hash, |entry| entry.hash == hash));
         }
+        // Read from each entry so that the CPU loads it. The values that are read do not matter.
         let byte = |bytes: &[u8], at| usize::from(bytes.get(at).copied().unwrap_or(0));
         let prefetch = |Entry { bytes, collection, .. }: &Entry| {
             let ref_counts = Arc::strong_count(bytes) ^ collection.as_ref().map_or(0, Arc::strong_count);
@@ -252,8 +253,8 @@ impl RowCache {
         WriteTicket { is_first, sole_writer_at: is_sole_writer.then_some(started) }
     }
 
-    /// Whether the Bloom filter contains `hash`, for [`RowCache::begin`]. Call it for all rows of a batch
-    /// before the first one begins, so that the memory loads overlap.
+    /// Whether the Bloom filter contains `hash`. Call this for all rows of a batch before calling
+    /// [`RowCache::begin`] for any of them, so that the memory loads overlap.
     pub(crate) fn may_contain(&self, hash: u64) -> bool {
         // Also prefetch the counter that `begin` updates.
         std::hint::black_box(self.groups[GroupLocation::of(hash).group].started.load(Ordering::Relaxed));
@@ -307,8 +308,8 @@ impl RowCache {
         group.raise_mark(row.version);
         group.finished.fetch_add(1, Ordering::SeqCst);
         self.with_element_accounting(&mut stripe, |stripe| stripe.remove(hash, row.key));
-        // The previous expiry is reported as unknown, so the keys of the slot will have to be recounted.
-        // Recounting is cheap, because a store that is filled with such long values has few keys.
+        // The previous expiry is reported as unknown, so the store will have to recount the keys of the slot.
+        // That is cheap, because a store that is filled with such long values has few keys.
         Some(ExpiryTransition {
             before: ticket.is_first.then_some(EffectiveExpiry::ABSENT),
             after: EffectiveExpiry::from_row(row, flush_version),
@@ -365,9 +366,9 @@ impl RowCache {
         started.compare_exchange(finished, finished + 1, Ordering::SeqCst, Ordering::SeqCst).is_ok()
     }
 
-    /// Ends a sweep that was registered as a row in flight. Applies the tombstone `swept` to the key's entry,
-    /// unless the entry has a newer register row. Returns `false` if the entry shows that the swept row is
-    /// not the key's current register row, and `true` otherwise, including when the key has no entry.
+    /// Ends a sweep that was registered as a row in flight. Applies `tombstone` to the key's entry, unless
+    /// the entry has a newer register row. Returns `false` if the entry shows that the expired row is not the
+    /// key's current register row, and `true` otherwise, including when the key has no entry.
     pub(crate) fn sweep(&self, hash: u64, swept: &Row<'_>) -> bool {
         let location = GroupLocation::of(hash);
         let mut stripe = self.stripes[location.stripe].lock();

@@ -27,7 +27,7 @@ pub struct KeyChange {
 /// change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyChanges {
-    /// The position for the next poll.
+    /// The position to pass to the next poll.
     pub next: u64,
     /// `None` if the log no longer has all of the requested changes. The caller must then assume that any key
     /// may have changed.
@@ -86,7 +86,7 @@ impl ChangeLog {
         self.log.lock().invalidate();
     }
 
-    /// Returns the changes from sequence number `from` on.
+    /// Polls the log: returns the changes at or after `position`.
     pub(crate) fn since(&self, from: u64) -> KeyChanges {
         let log = &mut *self.log.lock();
         log.unpolled = 0;

@@ -1,9 +1,9 @@
 //! Free space monitoring: decides whether the store still accepts rows.
 //!
-//! On a completely full disk, not only do writes fail: RocksDB also cannot flush, compact or even open its
-//! database. So the store rejects rows before that point, whenever the free space is below a *reserve*. The
-//! disk then counts as *full*. Deletions and metadata records need almost no space, and may use the reserve.
-//! Memtable contents count as used space, because they have yet to be flushed.
+//! On a completely full disk, writes fail, and RocksDB cannot flush, compact or even open its database. So
+//! the store rejects rows before that point, whenever the free space is below a *reserve*. The disk then
+//! counts as *full*. Deletions and metadata records need almost no space, and may use the reserve. Memtable
+//! contents count as used space, because they have yet to be flushed.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -14,7 +14,8 @@ use parking_lot::Mutex;
 const RESERVE_DIVISOR: u64 = 10;
 const RESERVE_BYTES_MAX: u64 = 2 << 30;
 /// After the disk has become full, the store accepts rows again only once the free space exceeds the reserve
-/// by `reserve / HYSTERESIS_DIVISOR`, so that the state does not flip with each memtable flush.
+/// by `reserve / HYSTERESIS_DIVISOR`, so that the disk does not alternate between full and not full with each
+/// memtable flush.
 const HYSTERESIS_DIVISOR: u64 = 4;
 /// If the storage engine has failed because it ran out of space, it is reopened once more than
 /// `reserve / REOPEN_DIVISOR` bytes are free. Reopening needs space, because it flushes the write-ahead log
@@ -44,7 +45,7 @@ impl DiskSpace {
     pub(crate) const UNLIMITED: DiskSpace = DiskSpace { size: 0, free: u64::MAX };
 }
 
-/// The state of the disk at the last check.
+/// The state of the disk at the most recent free space check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskStats {
     /// Size of the file system in bytes; 0 if unknown, in which case the disk never counts as full.
@@ -69,8 +70,8 @@ impl DiskStats {
         self.free > self.reserve / REOPEN_DIVISOR
     }
 
-    /// Computes the new state from the previous one (`self`) and the measurement `space`. A `reserve` of 0
-    /// selects the default.
+    /// Computes the new state from the previous one (`self`) and the measurement `space`. If `reserve_bytes`
+    /// is 0, the default reserve is used.
     fn next(&self, space: DiskSpace, reserve: u64) -> DiskStats {
         let DiskSpace { size, free } = space;
         let reserve = if reserve == 0 { (size / RESERVE_DIVISOR).min(RESERVE_BYTES_MAX) } else { reserve };
@@ -89,7 +90,7 @@ pub(crate) struct SpaceMonitor {
     is_out_of_space: AtomicBool,
     /// Bytes written since the store was opened.
     written: AtomicU64,
-    /// The value of `written` at which the next check is due.
+    /// The value of `bytes_written` at which the next check is due.
     next_check_at: AtomicU64,
 }
 
@@ -104,8 +105,8 @@ impl SpaceMonitor {
         self.written.load(Ordering::Relaxed)
     }
 
-    /// Records a measurement. If `reserve` is `Some(0)`, the default reserve is used. If it is `None`, the
-    /// current reserve is kept.
+    /// Records a measurement. If `reserve_bytes` is `Some(0)`, the default reserve is used. If it is `None`,
+    /// the current reserve is kept.
     pub(crate) fn update(&self, space: DiskSpace, reserve: Option<u64>) -> DiskStats {
         let mut latest = self.latest.lock();
         *latest = latest.next(space, reserve.unwrap_or(latest.reserve));
@@ -147,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn the_disk_counts_as_full_once_free_space_is_below_the_reserve_and_until_it_is_well_above_it() {
+    fn the_disk_counts_as_full_below_the_reserve_and_stays_full_until_free_space_is_well_above_the_reserve() {
         let monitor = SpaceMonitor::default();
         let is_full = |free| monitor.update(space(free), Some(40 * MIB)).is_full;
         assert_eq!(

@@ -1,9 +1,9 @@
 //! The elements of a hash, set, sorted set, list or stream, as a CRDT: a last-write-wins (LWW) element map.
 //!
-//! Each element has an [element ID](ElementId) within its key, and the newest row for an ID wins. So writes
-//! to different elements on both sides of a partition all survive. The key's register supersedes every
-//! element row that is not newer than the register, so `DEL` and `SET` write one row regardless of the number
-//! of elements.
+//! Each element has an [element ID](ElementId) within its key, and the newest row for an ID wins. So if the
+//! two sides of a network partition write different elements, all of those writes survive. The key's register
+//! supersedes every element row that is not newer than the register, so `DEL` and `SET` write one row
+//! regardless of the number of elements.
 //!
 //! A deleted element leaves a tombstone, whose only purpose is to supersede older rows of that element. An
 //! element that is not deleted is *live*. Reads and counts ignore tombstones. The digest ignores them too,
@@ -43,7 +43,7 @@ pub use watermarks::{LIST_MIDDLE, ListSide, outer_position};
 #[derive(Clone, Copy, Debug)]
 struct StoredExpiry {
     at: UnixMillis,
-    /// `at` in the encoding that the expiry row uses.
+    /// `time` in the encoding that the expiry row uses.
     content: [u8; 8],
 }
 
@@ -64,18 +64,19 @@ pub struct Elements {
     counts: [usize; ElementKind::COUNT],
     /// The trim watermarks, sorted by ID.
     watermarks: Sequence<TrimWatermark>,
-    /// The version and content of the *expiry row*, which sets or removes the key's expiry. It overrides the
-    /// expiry in the register row.
+    /// The version and content of the *expiry row*, which sets or removes the key's expiry. That row
+    /// overrides the expiry in the register row.
     expiry_override: Option<(Version, Option<StoredExpiry>)>,
     /// Sum of the hashes of the live elements.
     hash_sum: u64,
     /// The greatest version of any row.
     newest: Version,
-    /// Lower bound on the row versions.
+    /// No row has a version below this one.
     oldest: Version,
     /// Rows at or below this version are ignored, because the key's register or a flush version supersedes
     /// them.
     base: Version,
+    /// The approximate memory usage.
     bytes: usize,
     /// A bit mask that is 0 unless this value is a [projection](Elements::projection), which holds only some
     /// of the key's elements. The bit of an [`ElementKind`] is set if the projection omits live elements of
@@ -137,9 +138,9 @@ impl Elements {
         self.replace_if(id, version, element.cloned(), |_| true);
     }
 
-    /// Stores `new` at `id`, or a tombstone if `new` is `None`, and returns whether it did. An existing row
-    /// is replaced only if `should_replace` returns true for its version. A row that a trim watermark
-    /// supersedes is not stored.
+    /// Stores `new_element` at `id`, or a tombstone if `new_element` is `None`. Returns whether anything was
+    /// stored. An existing row is replaced only if `should_replace` returns true for its version. A row that
+    /// a trim watermark supersedes is not stored.
     fn replace_if(
         &mut self,
         id: ElementId,
@@ -227,7 +228,7 @@ impl Elements {
         }
     }
 
-    /// Removes `previous` from the counts, the digest and the score index.
+    /// Removes `removed_element` from the counts, the digest and the score index.
     fn subtract_from_totals(&mut self, previous: Element) {
         if let Some(count) = self.counts.get_mut(previous.id.kind as usize) {
             *count -= 1;
@@ -359,8 +360,8 @@ impl Elements {
         self.newest
     }
 
-    /// A digest of the IDs and versions of the live elements and of the expiry row. If no element is live, it
-    /// is a digest of the newest version instead. If there are no rows, it is 0.
+    /// A digest of the IDs and versions of the live elements and of the expiry row. If no element is live,
+    /// the result is a digest of the newest version instead. If there are no rows, the result is 0.
     ///
     /// As long as any element is live, the digest need not include tombstones. A replica that has missed a
     /// deletion still has the deleted element, so its digest differs anyway.
@@ -402,7 +403,7 @@ impl Elements {
         self.live.iter_from(0).map(|element| element.id)
     }
 
-    /// Number of live elements of `kind`.
+    /// The number of live elements of `kind`.
     pub fn len(&self, kind: ElementKind) -> usize {
         self.counts.get(kind as usize).copied().unwrap_or_default()
     }
@@ -460,7 +461,7 @@ impl Elements {
         self.is_bulk_loading = true;
     }
 
-    /// Ends a bulk load.
+    /// Ends a bulk load, and builds the score index if the sorted set is large.
     #[must_use]
     pub(crate) fn end_bulk_load(mut self) -> Elements {
         if std::mem::take(&mut self.is_bulk_loading)

@@ -18,8 +18,8 @@
 //! A string longer than [`PART_BYTES`] is split into *parts*, which are stored as separate entries after all
 //! rows of its key. This limits memory use, because the storage engine holds several copies of a value in
 //! memory during a flush or compaction. The string's register row then stores only the string's length. The
-//! parts have the same version as that row. They are written before the row is written, and removed after the
-//! row is removed (see [`crate::superseded`]).
+//! parts have the same version as that row. They are written before the row and removed after it, so the row
+//! never exists without its parts (see [`crate::superseded`]).
 //!
 //! Varints are LEB128 in shortest form. The top two bits of a row value's first byte are reserved for a
 //! format number, which is currently 0.
@@ -32,6 +32,7 @@ use crate::siblings::SiblingSet;
 use crate::varint;
 use crate::version::{Hlc, UnixMillis, Version};
 
+// The `KIND_*` constants are the values of the cell kind field in a row key.
 pub(crate) const KIND_SIBLINGS: u8 = 0;
 pub(crate) const KIND_COUNTER: u8 = 1;
 pub(crate) const KIND_ELEMENT: u8 = 2;
@@ -40,14 +41,14 @@ const KIND_PART: u8 = 5;
 /// This kind never appears on disk, because a patch is stored as one row per element. See [`Cell::Patch`].
 const KIND_PATCH: u8 = 6;
 
+// The `BODY_*` constants are the values of the kind field in a row value.
 const BODY_TOMBSTONE: u8 = 1;
 const BODY_VALUE: u8 = 2;
 const BODY_COUNTER: u8 = 3;
 const BODY_SIBLINGS: u8 = 4;
 const BODY_IN_PARTS: u8 = 5;
-/// The `BODY_*` constants are the values of the kind field in a row value. For a string with a
-/// [`StringEncoding`], the kind is this number plus the encoding's code. That code is at least 1, so the sum
-/// never equals `BODY_IN_PARTS`.
+/// For a string with a [`StringEncoding`], the kind is this number plus the encoding's code. That code is at
+/// least 1, so the sum never equals `BODY_IN_PARTS`.
 const BODY_WITH_ENCODING: u8 = 5;
 const BODY_MASK: u8 = 0x0f;
 const FLAG_EXPIRY: u8 = 0x10;
@@ -70,8 +71,8 @@ pub(crate) struct RowKey<'a> {
     /// with the same version. `None` if this is a row key.
     pub(crate) part: Option<u32>,
     pub(crate) version: Version,
-    /// The number of leading bytes that all row keys of this key share: the prefix, the database, the key
-    /// length and the key.
+    /// The number of leading bytes that all row keys of the same Redis key share: the prefix, the database,
+    /// the key length and the key.
     pub(crate) shared_bytes: usize,
 }
 
@@ -121,7 +122,7 @@ pub(crate) fn put_row_key(out: &mut Vec<u8>, row: &Row<'_>) {
     put_row_version(out, row.version);
 }
 
-/// Appends the part key for the part with the number `index` of the string in `row`.
+/// Appends the key of part number `index` of the string in `row`.
 pub(crate) fn put_part_key(out: &mut Vec<u8>, row: &Row<'_>, index: u32) {
     put_key(out, row.key);
     out.push(KIND_PART);
@@ -144,7 +145,7 @@ pub(crate) fn row_key_bytes(row: &Row<'_>) -> usize {
     PREFIX_BYTES + 1 + varint_bytes(row.key.key.len()) + row.key.key.len() + cell + VERSION_BYTES
 }
 
-/// Whether the string of `row` is stored in parts.
+/// Whether `string`, which is the value of `row`, is stored in parts.
 pub(crate) fn is_in_parts(row: &Row<'_>, string: &[u8]) -> bool {
     string.len() > PART_BYTES && row.cell == Cell::Register
 }
@@ -311,7 +312,7 @@ pub(crate) fn take_varint(bytes: &[u8]) -> Option<(usize, &[u8])> {
     Some((usize::try_from(u32::try_from(value).ok()?).ok()?, rest))
 }
 
-/// Appends the key of `row`'s entry in the expiry index.
+/// Appends the key of `row`'s entry in the expiry index, for the expiry time `expiry`.
 pub(crate) fn put_expiry_key(out: &mut Vec<u8>, at: UnixMillis, row: &Row<'_>) {
     out.extend_from_slice(&at.0.to_be_bytes());
     put_row_key(out, row);

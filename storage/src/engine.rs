@@ -30,7 +30,8 @@ pub(crate) enum Tier {
     DiskUncached,
 }
 
-/// Where a walk continues after an entry.
+/// Where a walk continues after the current entry. All variants except `Next` and `Stop` require that entry
+/// to be a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Advance {
     /// At the next entry.
@@ -62,8 +63,8 @@ pub(crate) type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> Result<Advance, StorageEr
 
 /// Writes a final batch to the salvaged copy, and replaces the corrupt database with that copy.
 pub(crate) type InstallCopy<'a> = dyn FnMut(&mut Batch) -> Result<(), StorageError> + 'a;
-/// The last step of a salvage. Receives the ranges of ring positions that contain all the unreadable rows,
-/// and calls [`InstallCopy`] to install the salvaged copy.
+/// The last step of a salvage. Receives the ranges of ring positions in which rows were unreadable, and calls
+/// [`InstallCopy`] to install the salvaged copy.
 pub(crate) type FinishSalvage<'a> =
     dyn FnMut(&[PrefixRange], &mut InstallCopy<'_>) -> Result<(), StorageError> + 'a;
 
@@ -72,8 +73,8 @@ pub(crate) type FinishSalvage<'a> =
 /// A write never reads the entries that it replaces. A written batch is visible to every walk that starts
 /// later. A walk sees a concurrently written batch either completely or not at all.
 pub(crate) trait Engine: Send + Sync {
-    /// Writes an encoded [`crate::Batch`]. On return, the OS has the data; if `sync` is set, it is on stable
-    /// storage.
+    /// Writes an encoded [`crate::Batch`]. When the call returns, the data has been passed to the OS. If
+    /// `sync` is set, the data is also on stable storage.
     ///
     /// # Errors
     /// [`StorageError::Full`] if the disk is full. Nothing is written, and later writes may succeed.
@@ -136,14 +137,15 @@ pub(crate) trait Engine: Send + Sync {
     }
 
     /// Salvages a corrupt database by replacing it with a copy of all readable data. Reads and writes
-    /// continue except during the final switch to the copy. If other replicas have the data (`has_replicas`),
-    /// each range of ring positions that contains unreadable rows is left completely empty in the copy,
-    /// because the rows that survive in such a range may be older than the lost ones.
+    /// continue except during the final switch to the copy. If other replicas have the data
+    /// (`has_other_replicas`), each range of ring positions that contains unreadable rows is left completely
+    /// empty in the copy, because the rows that survive in such a range may be older than the lost ones.
     fn salvage(&self, _has_replicas: bool, _finish: &mut FinishSalvage<'_>) -> Result<(), StorageError> {
         Ok(())
     }
 
-    /// Creates a copy of the database in the new directory `to`. The copy contains all earlier writes.
+    /// Creates a copy of the database in the new directory `target_dir`. The copy contains all earlier
+    /// writes.
     fn checkpoint(&self, _to: &Path) -> Result<(), StorageError> {
         Err(StorageError::Failed { detail: "the in-memory engine does not support checkpoints".into() })
     }
@@ -152,7 +154,7 @@ pub(crate) trait Engine: Send + Sync {
     fn compact(&self) -> Result<(), StorageError>;
 }
 
-/// A position in a sorted map.
+/// A cursor over the entries of a column family, in key order.
 pub(crate) trait Cursor {
     /// Moves to the first entry at or after `key`.
     fn seek(&mut self, key: &[u8]);
@@ -164,7 +166,7 @@ pub(crate) trait Cursor {
 
 /// To skip the older versions of a cell, a walk first advances entry by entry, because one such step costs
 /// about a tenth as much as a seek. If the cell has not ended after this many steps, the walk seeks past the
-/// rest.
+/// remaining versions.
 const STEPS_BEFORE_SEEK: usize = 8;
 
 /// Walks `cursor` from `start` for as long as the keys satisfy `is_in_range`.

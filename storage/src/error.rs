@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-/// An error of the store or of an engine.
+/// An error from the store or from its storage engine.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StorageError {
     /// An earlier write or sync failed, so no further write may be acknowledged, and every later commit is

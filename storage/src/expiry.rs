@@ -22,7 +22,7 @@ pub struct DueEntry {
     pub version: Version,
 }
 
-/// A position in the expiry index, from which [`Store::expired_after`](crate::Store::expired_after)
+/// A position in the expiry index, from which [`Store::due_entries_after`](crate::Store::due_entries_after)
 /// continues.
 #[derive(Clone, Debug)]
 pub struct ExpiryCursor(pub(crate) Vec<u8>);
@@ -44,6 +44,7 @@ pub(crate) fn due_entries(
 ) -> Result<(Vec<DueEntry>, Vec<u8>), StorageError> {
     let mut start = after.clone();
     if !start.is_empty() {
+        // Appending a zero byte gives the smallest key that is greater than `after`.
         start.push(0);
     }
     let (mut entries, mut last) = (Vec::new(), after);
@@ -70,6 +71,7 @@ pub(crate) fn due_entries(
 /// Appends to `out` the key under which `entry` is stored in the expiry index.
 pub(crate) fn put_index_key(out: &mut Vec<u8>, entry: &DueEntry) {
     let key = KeyRef::new(entry.db, &entry.key);
+    // The index key does not include the row's body, so any body will do.
     let row = Row {
         key,
         cell: entry.cell,

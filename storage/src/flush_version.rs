@@ -33,8 +33,8 @@ impl FlushVersions {
         self.0.store(Arc::new(merged));
     }
 
-    /// For each database, the greater of its current flush version and its entry in `others`. Returns `None`
-    /// if no flush version would increase.
+    /// For each database, the greater of its current flush version and its entry in `new_versions`. Returns
+    /// `None` if no flush version would increase.
     pub(crate) fn merged_with(&self, others: &[Version]) -> Option<Vec<Version>> {
         let mut merged = self.all().to_vec();
         let databases = others.len().min(DATABASES_MAX);

@@ -8,7 +8,8 @@
 //! mark        "storage.mark.NNNNN" (slot) = timestamp, u64 BE    in the meta family
 //! ```
 //!
-//! (`prefix` is the top 32 bits of the key's ring position, and BE means big-endian.)
+//! (`prefix` is the top 32 bits of the key's ring position, and BE means big-endian. Below, the hint key is
+//! called the *engine key*, to distinguish it from the Redis key that it contains.)
 //!
 //! Hints are a set of keys per target, not a log: a key written a thousand times has one hint. A hint is
 //! committed in the same batch as the row that the target has missed. For each target, an in-memory index
@@ -24,9 +25,9 @@
 //! The removal of hints, repair marks or fallback rows (rows that this node stores on behalf of a replica
 //! that is down) is optimistic ([`Removal`]). A removal first reads the entries to remove, which may be slow,
 //! without blocking commits. Meanwhile, concurrent commits record the hints and marks that they add. The
-//! removal then leaves the entries of those keys and slots in place. Commits that contain hints can run
-//! concurrently with each other, and are blocked only while the removal writes its deletions. Commits without
-//! hints take no lock.
+//! removal then deletes the entries that it has read, except those whose key or slot has received such a new
+//! hint or mark. Commits that contain hints can run concurrently with each other, and are blocked only while
+//! the removal writes its deletions. Commits that contain neither hints nor marks take no lock.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -80,11 +81,12 @@ impl Hint {
 pub struct HintStats {
     /// The node that missed the writes.
     pub target: u64,
+    /// Number of keys that have a hint for this node.
     pub keys: u64,
     /// Approximate size of the hints.
     pub bytes: u64,
     /// Lower bound on the timestamps of the missed rows. Each pass of [`crate::Store::expire_hints`] resets
-    /// it to the exact minimum.
+    /// the bound to the exact minimum.
     pub oldest: Hlc,
     /// Lower bound on the sequence numbers of all future hints for this node.
     pub next_sequence: u64,
@@ -116,7 +118,7 @@ pub struct HintExpiryPass {
     departed: BTreeSet<u64>,
     /// The engine key of the last hint examined; initially empty.
     after: Vec<u8>,
-    /// For each target, the oldest [`Hint::missed`] timestamp among the hints that the pass has kept so far.
+    /// For each target, the oldest [`Hint::missed_hlc`] among the hints that the pass has kept so far.
     oldest: BTreeMap<u64, Hlc>,
 }
 
@@ -209,6 +211,7 @@ struct TargetIndex {
     /// timestamp that was recorded last.
     keys: HashMap<u64, Hlc>,
     bytes: u64,
+    /// See [`HintStats::oldest_missed_hlc`].
     oldest: Hlc,
 }
 
@@ -272,6 +275,7 @@ impl HintIndex {
             let (target, hint) = decode(key, value)?;
             let index = targets.entry(target).or_default();
             bytes += index.add(hint.key().hash64(), hint.key.len(), hint.missed);
+            // The oldest missed write of this key is unknown: the disk holds only the last one recorded.
             index.keys.insert(hint.key().hash64(), Hlc::ZERO);
             newest_sequence = newest_sequence.max(hint.sequence);
             Ok(Advance::Next)
@@ -318,8 +322,8 @@ impl HintIndex {
         self.targets.lock().values().any(|index| index.keys.contains_key(&hash))
     }
 
-    /// Returns a guard that keeps removals from writing. A commit that contains hints or repair marks must
-    /// acquire the guard before it writes its batch, and hold the guard until it has called
+    /// Returns a guard that prevents removals from writing their deletions. A commit that contains hints or
+    /// repair marks must acquire the guard before it writes its batch, and hold the guard until it has called
     /// [`HintIndex::record_stored`] and [`HintIndex::record_repair_marks`].
     pub(crate) fn commit_guard(&self) -> RwLockReadGuard<'_, ()> {
         self.commit_lock.read()
@@ -358,7 +362,7 @@ impl HintIndex {
         self.dropped.fetch_add(hints, Ordering::Relaxed);
     }
 
-    /// Records the removal of `hints`. They count as expired if `is_expiry` is set, and as replayed
+    /// Records the removal of `hints`. They count as expired if `have_expired` is set, and as replayed
     /// otherwise.
     pub(crate) fn record_removed(&self, hints: &[(u64, Hint)], is_expiry: bool) {
         let mut targets = self.targets.lock();
@@ -376,9 +380,9 @@ impl HintIndex {
         self.handed_off.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Records the oldest timestamps found by a pass over all hints. The pass may have overlooked hints that
-    /// were added while it ran. That does no harm: such hints are for recent writes, so they are not the
-    /// oldest.
+    /// Records, for each target, the oldest missed timestamp that an expiry pass over all hints has found.
+    /// The pass may have overlooked hints that were added while it ran. That does no harm: such hints are for
+    /// recent writes, so they are not the oldest.
     pub(crate) fn record_oldest(&self, oldest: &BTreeMap<u64, Hlc>) {
         for (target, index) in self.targets.lock().iter_mut() {
             if let Some(&seen) = oldest.get(target) {
@@ -472,7 +476,7 @@ impl Drop for Removal<'_> {
     }
 }
 
-/// The next `limit` hints of a pass, across all targets.
+/// Returns the next `limit` hints of `pass`, each with its target, and advances `pass` past them.
 pub(crate) fn next_hints_in_pass(
     engine: &dyn Engine,
     pass: &mut HintExpiryPass,
@@ -496,7 +500,7 @@ pub(crate) fn next_hints_in_pass(
 }
 
 impl HintExpiryPass {
-    /// A pass that also removes all hints for the `departed` nodes, which no longer own any slot.
+    /// A pass that also removes all hints for `departed_nodes`, which no longer own any slot.
     #[must_use]
     pub fn with_departed(departed: BTreeSet<u64>) -> HintExpiryPass {
         HintExpiryPass { departed, ..HintExpiryPass::default() }

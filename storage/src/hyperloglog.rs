@@ -3,15 +3,15 @@
 //! A HyperLogLog is a string in Redis's format, so it can be copied to and from Redis:
 //!
 //! ```text
-//! "HYLL" | encoding u8 | 3 unused | cached count u64 LE, invalid if its highest bit is set | 16384 registers
+//! "HYLL" | encoding u8 | 3 unused bytes | cached count u64 (little-endian) | 16384 registers
 //! ```
 //!
 //! Encoding 0 (dense) packs 6 bits per register, starting at the lowest bit of the first byte. Encoding 1
 //! (sparse) is run-length encoded. Gyre reads both encodings, writes only the dense one, and never uses the
-//! cached count.
+//! cached count. A cached count whose highest bit is set is invalid.
 //!
 //! In this file, "register" means one of the 16,384 counters of a HyperLogLog, not the cell that holds a
-//! key's string.
+//! key's string. A register's value is called its *rank*.
 //!
 //! Each actor records its additions (`PFADD`) in its own cell, which holds a complete HyperLogLog (a
 //! *sketch*) and is stored like an element of a collection. The key's value is the register-wise maximum of
@@ -27,7 +27,7 @@ const REGISTERS: usize = 1 << INDEX_BITS;
 const HEADER: &[u8; 16] = b"HYLL\0\0\0\0\0\0\0\0\0\0\0\x80";
 const DENSE_BYTES: usize = HEADER.len() + REGISTERS * 6 / 8;
 
-/// The string is not a valid HyperLogLog.
+/// The error for a string that is not a valid HyperLogLog.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HyperLogLogError {
     #[error("WRONGTYPE Key is not a valid HyperLogLog string value.")]
@@ -74,7 +74,8 @@ impl HyperLogLog {
         let (byte, shift) = (HEADER.len() + index * 6 / 8, index * 6 % 8);
         let Some([low, rest @ ..]) = self.0.get_mut(byte..) else { return false };
         let (mut padding, rank) = (0, u16::from(rank & 63));
-        // The last register ends on a byte boundary, so no byte follows it.
+        // A register can span two bytes. The last register lies within the final byte, so `padding` replaces
+        // the missing second byte.
         let high = rest.first_mut().unwrap_or(&mut padding);
         let word = u16::from_le_bytes([*low, *high]);
         let has_changed = word >> shift & 63 < rank;

@@ -45,8 +45,8 @@ impl IncompleteSlots {
     }
 
     /// Fails if any of `slots` is incomplete. Call this method after reading the slots' rows, not before. A
-    /// slot is declared incomplete before its rows disappear, so a check after the read catches every read
-    /// that has missed rows.
+    /// salvage declares a slot incomplete before it switches to the copy of the database that lacks the lost
+    /// rows. So a check after the read catches every read that has missed rows.
     pub(crate) fn check(&self, mut slots: impl Iterator<Item = Slot>) -> Result<(), StorageError> {
         if self.is_nonempty.load(Ordering::Acquire) {
             let incomplete = self.slots.load();

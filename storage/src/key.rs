@@ -1,4 +1,5 @@
-//! Keys and their location on the ring: slot, position and row key prefix.
+//! Keys and their location on the ring: the slot, the ring position, and the prefix of that position with
+//! which row keys begin.
 
 use std::io::Cursor;
 
@@ -33,8 +34,8 @@ pub enum Projection<'a> {
     /// first be loaded from disk, the read instead reports that the record is not ready. The caller may then
     /// request only the elements that it needs.
     WholeIfReady,
-    /// The elements with these [encoded IDs](crate::ElementId::put), and, for each
-    /// [kind of element](crate::ElementKind), whether the key has further elements.
+    /// Only the elements with these [encoded IDs](crate::ElementId::put). For each [kind of
+    /// element](crate::ElementKind), the result also says whether the key has further elements.
     Elements(&'a [u8]),
 }
 
@@ -67,7 +68,7 @@ impl<'a> KeyRef<'a> {
         KeyRef { db, key, position, projection: Projection::Whole }
     }
 
-    /// The same key with `projection`.
+    /// Returns a copy of this key whose projection is `projection`.
     #[must_use]
     pub fn with_projection(self, projection: Projection<'a>) -> KeyRef<'a> {
         KeyRef { projection, ..self }
@@ -84,8 +85,8 @@ impl<'a> KeyRef<'a> {
         (self.position >> 32) as u32
     }
 
-    /// A hash of the key *and* its database, used to detect conflicts, to choose among striped locks, and to
-    /// look up the key in caches.
+    /// A hash of the key *and* its database, used to detect conflicting writes, to choose among striped
+    /// locks, and to look up the key in caches.
     pub fn hash64(&self) -> u64 {
         // The low bits of the position are already a hash of the key, so only the database must be mixed in.
         (self.position ^ u64::from(self.db)).wrapping_mul(0x9e37_79b9_7f4a_7c15)

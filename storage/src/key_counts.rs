@@ -33,7 +33,7 @@ pub struct KeyCount {
     pub keys: u64,
     /// Number of keys that have an expiry.
     pub expiring: u64,
-    /// Sum of the remaining TTLs of those keys, in milliseconds.
+    /// Sum of the remaining TTLs of the keys that have an expiry, in milliseconds.
     pub ttl_ms: u64,
 }
 
@@ -41,7 +41,7 @@ pub struct KeyCount {
 /// write or by the expiry sweeper.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ExpiryTransition {
-    /// `None` if unknown.
+    /// The effective expiry before the change; `None` if it is unknown.
     pub(crate) before: Option<EffectiveExpiry>,
     pub(crate) after: EffectiveExpiry,
 }
@@ -50,7 +50,7 @@ impl ExpiryTransition {
     /// A transition that leaves the counts unchanged.
     pub(crate) const NONE: ExpiryTransition =
         ExpiryTransition { before: Some(EffectiveExpiry::ABSENT), after: EffectiveExpiry::ABSENT };
-    /// The key may have changed in any way.
+    /// A transition for a key that may have changed in any way.
     pub(crate) const UNKNOWN: ExpiryTransition =
         ExpiryTransition { before: None, after: EffectiveExpiry::NEVER };
 }
@@ -61,11 +61,12 @@ struct SlotCount {
     /// Number of keys without an expiry. Changes to one key may be reported out of order, so `persistent` and
     /// `expiring` can briefly be negative.
     persistent: i32,
+    /// Number of keys with an expiry.
     expiring: i32,
     /// Lower and upper bounds on the expiry times.
     earliest_expiry: u64,
     latest_expiry: u64,
-    /// Sum of the expiry times; may wrap.
+    /// Sum of the expiry times, modulo 2^64.
     expiry_sum: u64,
 }
 
@@ -167,7 +168,7 @@ impl SlotCount {
         self.expiring > 0 && (self.earliest_expiry..self.latest_expiry).contains(&now.0)
     }
 
-    /// The keys that are live at `now`. May include some expired keys.
+    /// Statistics on the keys that are live at `now`. They may include some expired keys.
     fn live_at(&self, now: UnixMillis) -> KeyCount {
         let persistent = u64::try_from(self.persistent).unwrap_or(0);
         if self.expiring <= 0 || self.latest_expiry <= now.0 {
@@ -239,9 +240,10 @@ impl KeyCounts {
         }
     }
 
-    /// Installs new flush versions, and resets the counts of the flushed databases. The caller must first
-    /// wait until every commit that began under the old flush versions has called [`KeyCounts::apply`].
-    /// `newest` is the highest timestamp of any row in the store, and must be read after that wait.
+    /// Installs new flush versions, and resets the counts of the databases that `FLUSHDB` or `FLUSHALL` has
+    /// emptied. The caller must first wait until every commit that began under the old flush versions has
+    /// called [`KeyCounts::apply`]. `newest_row_hlc` is the highest timestamp of any row in the store, and
+    /// must be read after that wait.
     pub(crate) fn apply_flush(&self, flush_versions: Arc<Vec<Version>>, newest: Hlc) {
         let mut counts = self.0.lock();
         let mut accuracy = Accuracy::Exact;
@@ -327,8 +329,8 @@ impl KeyCounts {
         }
     }
 
-    /// The live keys of `slots` at `now`, by database. The numbers for uncounted slots are extrapolated from
-    /// the counted slots.
+    /// Statistics on the keys of `slots` that are live at `now`, indexed by database number. The numbers for
+    /// uncounted slots are extrapolated from the counted slots.
     pub(crate) fn count(&self, slots: &SlotSet, now: UnixMillis) -> Vec<KeyCount> {
         let counts = self.0.lock();
         let is_counted = |slot: &Slot| {
@@ -404,8 +406,8 @@ impl Counts {
         }
     }
 
-    /// If the change counter of `slot` still equals `changes`, marks the slot as exact, resets its counts to
-    /// zero and returns `true`. The caller then fills in the counts that the recount has found.
+    /// If the change counter of `slot` still equals `change_counter`, marks the slot as exact, resets its
+    /// counts to zero and returns `true`. The caller then fills in the counts that the recount has found.
     fn finish_recount(&mut self, slot: Slot, changes: u32, as_of: UnixMillis) -> bool {
         let Some(state) = self.slots.get_mut(usize::from(slot)).filter(|state| state.changes == changes)
         else {

@@ -44,8 +44,9 @@ pub struct StoreOptions {
     /// is allocated in addition to the row cache, and is 1/32 of its size.
     pub row_cache_bytes: usize,
     /// A collection is *large* if it has more elements than this, including tombstones. Loading a large
-    /// collection from disk is slow. So if one is not cached, a read with [`crate::Projection::WholeIfReady`]
-    /// does not wait for it, and instead reports that the record is not ready.
+    /// collection from disk is slow. So if such a collection is not cached, a read with
+    /// [`crate::Projection::WholeIfReady`] does not wait for it to load, and instead reports that the record
+    /// is not ready.
     pub large_collection_threshold: usize,
     /// Approximate limit on the total size of hints. Beyond the limit, new hints are dropped, and their slots
     /// are marked for repair.

@@ -8,12 +8,12 @@
 //! phases, each with its own timestamp. Each phase begins only after all replicas have completed the previous
 //! one:
 //!
-//! 1. `hidden`: Merkle trees omit dead keys, and reads report them as absent. But some replica may not hide a
-//!    dead key yet. That replica still sees the key's tombstone, and would discard a counter cell whose base
-//!    is older than the tombstone. So an increment of a dead key still writes a new register row, as an
-//!    increment of an expired key does.
-//! 2. `counted`: all replicas hide the dead keys, so counter commands (hence the name) can treat them as new
-//!    keys: an increment writes only a counter cell, without a register row as its base.
+//! 1. `hidden`: Merkle trees omit dead keys, and reads report them as absent. However, another replica may
+//!    not have reached this phase yet. It still sees a dead key's tombstone, and would discard a counter cell
+//!    whose base is older than that tombstone. So an increment of a dead key still writes a new register row
+//!    as the base of its counter cell, just as an increment of an expired key does.
+//! 2. `counted` (named for its effect on counters): all replicas now hide the dead keys, so an increment can
+//!    treat a dead key as a new key. It writes only a counter cell, and no register row.
 //! 3. `purged`: no node can still write a counter cell that is based on the register row of a dead key, and a
 //!    further anti-entropy session has confirmed that all replicas have the counter cells written earlier.
 //!    The rows may be removed ([`Store::purge`](crate::Store::purge)).
@@ -113,9 +113,9 @@ impl GcWatermarks {
         self.0.store(Arc::new(merged));
     }
 
-    /// Merges the new watermarks in `raised` with the current ones, and adds a metadata record to `batch` for
-    /// each watermark that advances. Returns the merged watermarks and the slots whose `hidden` timestamp
-    /// advanced, or `None` if nothing advanced.
+    /// Merges `new_watermarks` with the current watermarks, and adds a metadata record to `batch` for each
+    /// watermark that advances. Returns the merged watermarks and the slots whose Merkle trees must be
+    /// rehashed because their `hidden` timestamp advanced. Returns `None` if nothing advanced.
     pub(crate) fn merged_with(
         &self,
         raised: &[(Slot, GcWatermark)],

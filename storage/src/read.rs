@@ -1,4 +1,5 @@
-//! Reads of a single key. A read assembles the key's record from the newest row of each cell.
+//! Reads of a single key. A read *walks* (iterates) over the key's entries in the storage engine, and
+//! assembles the key's record from the newest row of each cell.
 //!
 //! A *long* string, one of more than [`PART_BYTES`](crate::PART_BYTES), is not stored in its register row.
 //! The string is split into *parts*, which are separate engine entries that follow the key's rows. A read
@@ -20,7 +21,7 @@ use crate::record::{Collection, CounterCell, Record, RecordBuilder, Register};
 use crate::row::{Body, Cell};
 use crate::version::Version;
 
-/// Maximum string length; no request can be longer.
+/// Maximum length of a string. No request can carry a longer one.
 const STRING_BYTES_MAX: usize = u32::MAX as usize;
 /// Strings at least this long are read one at a time. Each reader gets its own copy of the string, and the
 /// server can charge that copy to its memory budget only after the read has returned. So concurrent reads of
@@ -53,6 +54,8 @@ pub(crate) fn read_key(
     elements_max: usize,
     assembly_lock: &Mutex<()>,
 ) -> Result<Option<RecordAssembler>, StorageError> {
+    // Most strings are short, so first read without the parts. If the string turns out to be long, read the
+    // key again with its parts, bypassing the block cache.
     if tier != Tier::DiskUncached && strings == Strings::All {
         let first_pass = read_key(engine, key, tier, Strings::Short, elements_max, assembly_lock)?;
         return match tier {
@@ -88,16 +91,17 @@ pub(crate) fn read_key(
 #[derive(Default)]
 pub(crate) struct RecordAssembler {
     cells: RecordBuilder<'static>,
-    /// Number of sibling cells seen.
+    /// Number of sibling cells that the walk has visited.
     sibling_cells: usize,
-    /// Number of elements seen, including tombstones. Excludes the elements that a scan of a large collection
-    /// [was told to omit](large::ElementAction).
+    /// Number of elements that the walk has visited, including tombstones. Excludes the elements that a scan
+    /// of a large collection [was told to omit](large::ElementAction).
     elements: usize,
     partial: Option<PartialString>,
     complete: Option<Record>,
     /// The length of the string if it is stored in parts and the parts were not read; otherwise 0.
     omitted_long_bytes: usize,
-    /// The length of the string, short or long, if it was omitted because of [`Strings::None`]; otherwise 0.
+    /// The length of the string, short or long, if it was omitted because of [`IncludeStrings::None`];
+    /// otherwise 0.
     pub(crate) omitted_bytes: usize,
 }
 
@@ -105,15 +109,15 @@ pub(crate) struct RecordAssembler {
 struct PartialString {
     version: Version,
     next_part: u32,
-    /// The buffer for the encoded record, allocated at its final length. The first `filled` bytes have been
-    /// written.
+    /// The buffer for the encoded record, allocated at its final length. The first `filled_bytes` bytes have
+    /// been written.
     record: Arc<[u8]>,
     filled: usize,
     elements: Option<Arc<Collection>>,
 }
 
 impl RecordAssembler {
-    /// Consumes the newest row of a cell, or a part. Returns where the walk continues.
+    /// Adds the newest row of a cell, or a part of a long string. Returns where the walk continues.
     pub(crate) fn add_row(
         &mut self,
         key: &RowKey<'_>,
@@ -194,17 +198,18 @@ impl RecordAssembler {
         self.omitted_long_bytes > 0
     }
 
-    /// Number of sibling cells seen. The record has fewer if some are superseded.
+    /// Number of sibling cells that the walk has visited. The record has fewer if some are superseded.
     pub(crate) fn sibling_cells(&self) -> usize {
         self.sibling_cells
     }
 
-    /// Number of elements seen. The record has fewer if some are superseded.
+    /// Number of elements that the walk has visited. The record has fewer if some are superseded.
     pub(crate) fn elements(&self) -> usize {
         self.elements
     }
 
-    /// Validates the result after the walk has visited the key's last entry.
+    /// Checks that no part of a long string is missing. Call it after the walk has visited the key's last
+    /// entry.
     ///
     /// # Errors
     /// [`StorageError::Corrupt`] if a part was missing.
@@ -252,7 +257,7 @@ impl PartialString {
         }
     }
 
-    /// Returns `false` if `bytes` does not fit.
+    /// Appends `bytes` to the buffer. Returns `false` if they do not fit.
     fn append(&mut self, bytes: &[u8]) -> bool {
         let end = self.filled + bytes.len();
         // `Arc::get_mut` succeeds, because the buffer is not shared yet.

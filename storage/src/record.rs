@@ -5,9 +5,9 @@
 //! the following layout, the numbers after `flags` are bit values, and brackets enclose optional fields:
 //!
 //! ```text
-//! flags: u8 (1 register, 2 tombstone, 4 expiry, 8 siblings, 16 and 32 string encoding) | counters: u16
+//! flags: u8 (1 register, 2 tombstone, 4 expiry, 8 siblings, 16 and 32 string encoding) | counter cells: u16
 //! [register version: hlc u64, node u64] [expiry ms: u64]
-//! counters × { actor u64, version (hlc, node), base (hlc, node), sum i64 }      by ascending actor
+//! counter cells × { actor u64, version (hlc, node), base (hlc, node), sum i64 }      by ascending actor
 //! [sibling cells, see record/siblings.rs]
 //! value bytes to the end
 //! ```
@@ -46,9 +46,11 @@ const TOMBSTONE: u8 = 2;
 const EXPIRY: u8 = 4;
 const SIBLINGS: u8 = 8;
 /// The first byte of an encoded record with elements, whose format is described in `record/elements.rs`. This
-/// byte takes the place of the flags byte, and its bit is never combined with any flag.
+/// byte takes the place of the flags byte. The two cannot be confused, because no flag has the value 64.
 const ELEMENTS: u8 = 64;
+/// The position of the two bits of the string encoding in the flags byte.
 const ENCODING_SHIFT: u32 = 4;
+/// Length of the flags byte plus the number of counter cells.
 const HEADER_BYTES: usize = 3;
 const COUNTER_BYTES: usize = 48;
 
@@ -135,7 +137,7 @@ pub struct Register<'a> {
 }
 
 impl<'a> Register<'a> {
-    /// The register of `row`, if it is a register row.
+    /// Converts `row` to a `Register`; `None` if it is not a register row.
     pub(crate) fn of(row: &Row<'a>) -> Option<Register<'a>> {
         if row.cell == Cell::Register { Register::new(row.version, row.expiry, row.body) } else { None }
     }
@@ -192,7 +194,7 @@ pub struct CounterCell {
 pub struct MalformedRecord;
 
 impl Record {
-    /// The record of a key without any row.
+    /// The record of a key that has no rows.
     pub const ABSENT: Record = Record { head: None, elements: None };
 
     /// A record that consists of one register row.
@@ -208,7 +210,7 @@ impl Record {
         builder.build()
     }
 
-    /// Whether the key has no rows (a tombstone is a row).
+    /// Whether the key has no rows. A key that has a tombstone is not absent, because a tombstone is a row.
     pub fn is_absent(&self) -> bool {
         self.head.is_none() && self.elements.is_none()
     }
@@ -272,7 +274,7 @@ impl Record {
         }
     }
 
-    /// The elements, shared with the record.
+    /// The reference-counted pointer to the elements, through which another record can share them.
     pub(crate) fn collection(&self) -> Option<&Arc<Collection>> {
         self.elements.as_ref()
     }
@@ -377,8 +379,8 @@ impl Record {
     /// they have equivalent records. Values are not hashed, because a version identifies its row. Counter
     /// cells whose base is older than the register are excluded. Such cells can never contribute to the value
     /// again. Including them could also make the digests of replicas differ needlessly: a cached record may
-    /// lack these cells, because a write puts its register row in the row cache without reading the key's
-    /// other cells.
+    /// lack these cells, because a write such as `SET` puts its register row in the row cache without reading
+    /// the key's other cells.
     pub fn digest(&self) -> u64 {
         let base = self.base();
         let digest = self
@@ -393,6 +395,8 @@ impl Record {
         });
         match self.elements().map_or(0, Elements::digest) {
             0 => digest,
+            // Make the digest differ from that of replicas that still have the value, so that repair restores
+            // the value on this replica.
             elements if self.is_swept_too_early() => mix(mix(digest, elements), 1),
             elements => mix(digest, elements),
         }
@@ -455,6 +459,7 @@ impl Record {
         self.head().get(1..3).and_then(|b| b.try_into().ok()).map_or(0, u16::from_le_bytes)
     }
 
+    /// Length of the encoded version and expiry of the register; 0 if the record has no register.
     fn register_bytes(&self) -> usize {
         match self.head().first() {
             Some(flags) if flags & REGISTER != 0 => 16 + if flags & EXPIRY != 0 { 8 } else { 0 },

@@ -5,12 +5,12 @@ use crate::key::{KeyRef, repeated_name_bytes};
 use crate::siblings::SiblingSet;
 use crate::version::{UnixMillis, Version};
 
-/// A process can switch to a new actor ID without restarting, so that its later writes start new cells. This
-/// is called *rotating* the ID, and is done by adding this constant to the current ID. The lower 48 bits stay
-/// the same, and identify the process.
+/// A process can switch to a new actor ID without restarting, so that its later writes start new cells and no
+/// longer depend on its old ones. This is called *rotating* the ID, and is done by adding this constant to
+/// the current ID. The lower 48 bits stay the same, and identify the process.
 pub const ACTOR_ROTATION: u64 = 1 << 48;
 
-/// Whether two actor IDs belong to one process: they differ by a multiple of [`ACTOR_ROTATION`].
+/// Whether two actor IDs belong to one process: they differ by a multiple of [`ACTOR_ROTATION_STEP`].
 pub fn is_same_process(actor: u64, other: u64) -> bool {
     actor % ACTOR_ROTATION == other % ACTOR_ROTATION
 }
@@ -39,8 +39,8 @@ pub enum Cell {
     Patch,
 }
 
-/// Maximum length of a string in Redis's `embstr` encoding. Longer strings are always `raw`, so they have no
-/// [`StringEncoding`].
+/// Maximum length of a string in Redis's `embstr` encoding. Longer strings are always `raw`, so no
+/// [`StringEncoding`] is stored for them.
 pub const EMBSTR_BYTES_MAX: usize = 44;
 
 /// The encoding that Redis would use for a string, in the cases in which the encoding cannot be inferred from
@@ -57,7 +57,7 @@ pub enum StringEncoding {
 }
 
 impl StringEncoding {
-    /// The two-bit code of `encoding` in rows, records and messages; 0 for none.
+    /// The two-bit code that represents `encoding` in rows, records and messages; 0 if `encoding` is `None`.
     pub fn code(encoding: Option<StringEncoding>) -> u8 {
         encoding.map_or(0, |encoding| encoding as u8)
     }
@@ -100,7 +100,7 @@ pub enum Body<'a> {
 }
 
 impl<'a> Body<'a> {
-    /// The bytes of a value; `None` for a tombstone.
+    /// The bytes of a value; `None` for a tombstone, a counter or a set of siblings.
     pub fn bytes(self) -> Option<&'a [u8]> {
         if let Body::Value(bytes) | Body::ValueWithEncoding(_, bytes) = self { Some(bytes) } else { None }
     }

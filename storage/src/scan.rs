@@ -57,7 +57,7 @@ pub struct KeysPage {
 pub(crate) struct Limits {
     /// Maximum number of live keys.
     pub(crate) keys: usize,
-    /// Maximum total size of the live keys.
+    /// Maximum total size of the [`LiveKey`] entries, including their names.
     pub(crate) bytes: usize,
     /// Maximum number of keys scanned, live or not.
     pub(crate) scanned: usize,
@@ -87,11 +87,11 @@ pub(crate) enum Detail<'a> {
     Versions,
     /// The digest and the effective expiry.
     Digest(&'a Visibility),
-    /// The effective expiry and, if the key has any, one element tombstone whose timestamp is at most the
-    /// given one. This tells tombstone GC whether the key has something to remove. Rows that `FLUSHDB` has
-    /// deleted are not filtered out.
+    /// The effective expiry, and one element tombstone that is no newer than the given timestamp, if the key
+    /// has such a tombstone. This tells tombstone GC whether the key has something to remove. Rows that
+    /// `FLUSHDB` has deleted are not filtered out.
     Tombstone(&'a Visibility, Hlc),
-    /// Only the effective expiry. For a large collection, this is also fast, because the scan skips most of
+    /// Only the effective expiry. This is fast even for a large collection, because the scan skips most of
     /// the elements.
     Expiry(&'a Visibility),
 }
@@ -227,25 +227,29 @@ pub(crate) fn for_each_key(
     Ok(walker.next)
 }
 
+/// The state of [`for_each_key`] during its *walk*, the iteration over the rows in the storage engine.
 struct Walker<'a> {
     spec: ScanSpec<'a>,
     is_wanted: &'a dyn Fn(u8, &[u8]) -> bool,
     visit: &'a mut dyn FnMut(ScannedKey<'_>) -> bool,
     current: Option<CurrentKey>,
     keys_scanned: usize,
+    /// Set once `visit` has returned `false`. The walk then stops at the next position prefix.
     should_stop: bool,
+    /// The position prefix at which the next page begins.
     next: Option<u64>,
 }
 
 /// The key whose rows are being scanned.
 struct CurrentKey {
-    /// The bytes with which all its row keys begin: position prefix, database, key length and key name.
+    /// The bytes with which all row keys of this key begin: position prefix, database, key length and key
+    /// name.
     key_prefix: Vec<u8>,
-    /// The position prefix.
     prefix: u32,
     db: u8,
-    /// The offset of the key name in `key_prefix`.
+    /// The offset of the key name in `row_key_prefix`.
     name_offset: usize,
+    /// `None` if the key is filtered out, so that its record is not read.
     assembler: Option<RecordAssembler>,
     is_large: bool,
 }

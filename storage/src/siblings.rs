@@ -79,7 +79,7 @@ pub struct Sibling<'a> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SiblingSet<'a> {
     seen: VersionVector,
-    /// Sorted by actor ID and then by event number. The vector `seen` covers the dot of every sibling.
+    /// Sorted by actor ID and then by event number. The version vector covers the dot of every sibling.
     siblings: Vec<Sibling<'a>>,
 }
 
@@ -120,7 +120,7 @@ impl VersionVector {
             .map_or(0, |e| e.1)
     }
 
-    /// Whether the write `dot` was seen.
+    /// Whether the vector covers `dot`, that is, whether that write has been seen.
     pub fn covers(&self, dot: Dot) -> bool {
         dot.event <= self.of(dot.actor)
     }
@@ -183,8 +183,8 @@ impl<'a> SiblingSet<'a> {
     }
 
     /// Merges two replicas' sets: a value is kept if both sets hold it, or if one set holds it and the other
-    /// set's vector does not cover its dot. Commutative, associative and idempotent. If only one of the sets
-    /// has swept a sibling, the result has the sibling's value.
+    /// set's version vector does not cover its dot. Commutative, associative and idempotent. If only one of
+    /// the sets has swept a sibling, the result has the sibling's value.
     pub fn join(&self, other: &SiblingSet<'a>) -> SiblingSet<'a> {
         let surviving = |sibling: &Sibling<'a>| match other.find(sibling.dot) {
             Some(theirs) if sibling.is_swept => Some(*theirs),
@@ -259,10 +259,10 @@ impl<'a> SiblingSet<'a> {
     }
 
     /// Removes from the version vector every actor, other than `actor`, that has no sibling in the set. This
-    /// is safe only if the caller stores the set with a new base version that none of the removed actors can
-    /// have used, because sets with different bases are never joined. Otherwise a join with an older set
-    /// could resurrect a replaced value, because the vector would no longer show that the value has been
-    /// seen.
+    /// is safe only if the caller stores the set with a new base (the register version on which a set builds)
+    /// that none of the removed actors can have used, because sets with different bases are never joined.
+    /// Otherwise a join with an older set could resurrect a replaced value, because the vector would no
+    /// longer show that the value has been seen.
     pub fn prune_other_actors(&mut self, actor: u64) {
         let siblings = &self.siblings;
         self.seen.retain(|seen| seen == actor || siblings.iter().any(|sibling| sibling.dot.actor == seen));

@@ -1,4 +1,4 @@
-//! Sets of slots, and their ranges of ring positions.
+//! Sets and ranges of slots, and conversions between ranges of slots and ranges of ring positions.
 
 use crate::key::{SLOTS, Slot};
 use crate::tree::PrefixRange;
@@ -147,7 +147,8 @@ impl SlotSet {
         self.iter_from(0)
     }
 
-    /// The slots from `first` on, ascending. Skips empty words of the bitmap.
+    /// The slots from `first` on, ascending. Fast for a sparse set, because it skips the words of the bitmap
+    /// that are zero.
     pub fn iter_from(&self, first: Slot) -> impl Iterator<Item = Slot> + '_ {
         std::iter::successors(self.find(first, true), |&slot| self.find(slot + 1, true))
     }

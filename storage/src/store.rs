@@ -63,7 +63,7 @@ pub use sweep::{SweepPass, SweepStep};
 /// Maximum number of keys that one page of [`Store::live_keys`] scans: a few milliseconds of work.
 const SCANNED_KEYS_MAX: usize = 1 << 14;
 
-const META_FLUSH_VERSIONS: &str = "storage.horizons";
+const META_FLUSH_VERSIONS: &str = "storage.flush-versions";
 
 /// Versioned rows on disk. `Send + Sync`; the node's workers share one.
 pub struct Store {
@@ -82,13 +82,13 @@ pub struct Store {
     key_counts: KeyCounts,
     /// Number of keys that recounts (see [`count`]) have added to the row cache's Bloom filter since startup.
     keys_in_filter: AtomicUsize,
-    /// The highest timestamp of any row. After a restart, it starts at the slightly higher clock mark.
+    /// The highest timestamp of any row. After a restart, it starts at `clock_mark`, which may be higher.
     newest: AtomicU64,
     bounds: TimestampBounds,
     changes: ChangeLog,
     /// Rows of this node's own counter and sibling cells that a full disk rejected. They are written later.
     rejected_rows: Mutex<Batch>,
-    /// The callers' metadata records that a full disk rejected, by name. They too are written later.
+    /// Metadata records that callers have written but a full disk rejected, by name. They are retried later.
     pending_meta: Mutex<BTreeMap<String, Vec<u8>>>,
     hints: HintIndex,
     tree: MerkleTrees,
@@ -102,8 +102,8 @@ pub struct Store {
     rows_committed: AtomicU64,
     /// A collection with more elements than this is *large*: most reads do not wait for it to load.
     large_collection_threshold: usize,
-    /// The hashes of keys known to be large, uncached collections, so that reads need not scan them again. If
-    /// a collection did not fit in the cache, the value is the version of its register at that time.
+    /// The key hashes of large, uncached collections, so that reads need not scan them again to find their
+    /// size. If a collection was too large to cache, its entry holds the version that its register had then.
     large_keys: Mutex<HashMap<u64, Option<Version>>>,
     /// Held while a large collection is loaded.
     load_lock: Mutex<()>,
@@ -224,8 +224,8 @@ impl Store {
     }
 
     /// Registers a read-modify-write (RMW) of `key` with `version`. Call it before the RMW reads the key.
-    /// [`Store::may_have_newer_rmw`] is then true for older rows. Returns whether `version` is newer than
-    /// every RMW of the key with an [unknown outcome](Store::record_unknown_outcome).
+    /// From then on, [`Store::may_have_newer_rmw`] returns `true` for the key's older rows. Returns whether
+    /// `version` is newer than every RMW of the key with an [unknown outcome](Store::record_unknown_outcome).
     pub fn begin_rmw(&self, key: KeyRef<'_>, version: Version) -> bool {
         let hash = key.hash64();
         self.bounds.begin_rmw(hash, version.hlc);
@@ -268,8 +268,7 @@ impl Store {
         self.changes.is_polled()
     }
 
-    /// Adds the expired `key` to the change log. Commits cannot do this: no row is written when a key
-    /// expires.
+    /// Adds the expired `key` to the change log. No commit logs it, because an expiry writes no row.
     pub fn record_expired(&self, key: KeyRef<'_>) {
         self.changes.add(iter::once(KeyChange { db: key.db, key: key.key.to_vec(), version: Version::ZERO }));
     }
@@ -288,9 +287,8 @@ impl Store {
         }
     }
 
-    /// Like [`Store::read`], but omits a long string's value unless `with_string` is set. Returns `None` for
-    /// a large collection (one with very many elements) that is not in the row cache, unless `key.projection`
-    /// selects only some of its elements.
+    /// Like [`Store::read`], but omits a long string's value unless `with_string` is set. If the whole record
+    /// of a large collection is requested and is not in the row cache, returns `None`.
     pub fn read_unless_large(
         &self,
         key: KeyRef<'_>,
@@ -331,7 +329,7 @@ impl Store {
                 let flush_version = self.flush_versions.for_db(key.db);
                 let found = self.open_large(key)?.projection(ids)?;
                 if found.is_string_omitted() {
-                    // `found` omits the key's long string. Read it too: repair may have to send it.
+                    // The projection omits the key's long string, but a repair may need that string.
                     return Ok(Some(
                         self.read(key.with_projection(Projection::Whole))?.project(key.projection),
                     ));
@@ -381,9 +379,10 @@ impl Store {
     /// A page of the keys of database `db` (all databases if `None`) whose prefix is in `from..end`, with
     /// their records. `end` is at most [`scan::PREFIX_END`]. May block on disk I/O.
     ///
-    /// A page ends once `keys_max` keys or `bytes_max` bytes were scanned, counting deleted and expired keys
-    /// and those of other databases, so it takes bounded time. It covers at least one prefix. Unless
-    /// `with_values` is set, string values are left empty, except those that counters are based on.
+    /// A page ends once `keys_max` keys or `bytes_max` bytes have been scanned. Deleted and expired keys and
+    /// the keys of other databases count too, so a call takes bounded time. A page covers at least one
+    /// prefix. Unless `with_values` is set, string values are left empty, except those that counters are
+    /// based on.
     pub fn scan(
         &self,
         db: Option<u8>,
@@ -403,8 +402,8 @@ impl Store {
     /// A page of the keys of `db` that exist at `now` and whose prefix is in `from..end`. May block.
     ///
     /// Slots known to have no such keys are skipped. A page ends once it has `keys_max` keys or `bytes_max`
-    /// bytes, or after a few milliseconds spent on deleted or expired keys and other databases. So an empty
-    /// page need not be the last, but every page covers at least one prefix.
+    /// bytes, or after a few milliseconds of skipping keys that are deleted, expired or in other databases.
+    /// So an empty page need not be the last one, but every page covers at least one prefix.
     pub fn live_keys(
         &self,
         db: u8,
@@ -450,8 +449,7 @@ impl Store {
         Ok(expiry::due_entries(self.engine.as_ref(), Vec::new(), now, limit)?.0)
     }
 
-    /// Like [`Store::expired`], for the entries after `cursor`. Also returns the next cursor if more entries
-    /// may be due.
+    /// Like [`Store::due_entries`], but starts after `cursor`. Also returns a new cursor if more may be due.
     pub fn expired_after(
         &self,
         cursor: ExpiryCursor,
@@ -509,7 +507,7 @@ impl Store {
 
     /// Call this about once per second. Releases files and memory that the engine keeps for reads but has not
     /// used lately, and checks the free space. While fewer than `reserve` bytes are free, the store counts as
-    /// [full](Store::is_full). A `reserve` of 0 selects a tenth of the disk, but at most 2 GiB.
+    /// [full](Store::is_full). If `reserve` is 0, a tenth of the disk is reserved, but at most 2 GiB.
     pub fn maintain(&self, reserve: u64) {
         self.engine.release_idle();
         let disk = self.space.update(self.engine.space(), Some(reserve));
@@ -525,13 +523,13 @@ impl Store {
         self.space.stats()
     }
 
-    /// Whether callers should stop writing values, because the disk is nearly full. This is only advice: the
-    /// store accepts writes, such as deletions, metadata and those in flight, as long as any space is left.
+    /// Whether callers should stop writing values, because the disk is nearly full. This is only advice:
+    /// while any space is left, the store accepts deletions, metadata, writes in flight and all other writes.
     pub fn is_full(&self) -> bool {
         self.space.is_full()
     }
 
-    /// The reason why the store rejects all writes, if it does.
+    /// If an I/O error has made the store reject all writes, returns the error with which it rejects them.
     pub fn poisoned(&self) -> Option<StorageError> {
         self.poison.get().map(|reason| StorageError::Poisoned { reason: reason.clone() })
     }

@@ -22,8 +22,9 @@ use crate::version::Version;
 ///
 /// A string of more than 1 MiB is stored in *parts*, which sort after the register rows of their key. A part
 /// is dropped if the compaction has seen a register row of its key that is newer than the part. The rule for
-/// cells (keep only the newest version) must not apply to parts: they are written before their row, so the
-/// newest parts may belong to a row that is not written yet, while reads still need the older parts.
+/// cells (keep only the newest version) must not apply to parts. A string's parts are written before its
+/// register row, so the newest parts may belong to a row that is not written yet, while reads still need the
+/// older parts.
 #[derive(Debug, Default)]
 pub(crate) struct SupersededFilter {
     flush_versions: Arc<Vec<Version>>,
@@ -31,7 +32,7 @@ pub(crate) struct SupersededFilter {
     cell_prefix: Vec<u8>,
     /// The version of the current key's newest register row.
     register: Option<Version>,
-    /// The last key for which this compaction has seen trim watermarks.
+    /// The most recent key for which this compaction has seen trim watermarks.
     watermarks_key: Vec<u8>,
     /// The trim watermarks of `watermarks_key`.
     watermarks: Elements,
@@ -141,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_are_dropped_only_after_a_newer_register_row() {
+    fn a_part_is_dropped_only_if_a_newer_register_row_or_a_flush_supersedes_it() {
         let mut filter = SupersededFilter::new(Arc::default());
         assert!(!filter.should_drop(&key(0, b"k", Cell::Register, 5), b""));
         // Parts of a row that is not written yet, of the current row, and of an older row.
@@ -150,7 +151,7 @@ mod tests {
             assert!(!filter.should_drop(&part(0, b"k", index, 5), b""));
             assert!(filter.should_drop(&part(0, b"k", index, 4), b""));
         }
-        // The row of these parts is in another file.
+        // The register row that this part belongs to is in another file.
         assert!(!filter.should_drop(&part(0, b"kk", 0, 3), b""));
         let mut filter = SupersededFilter::new(Arc::new(vec![Version { hlc: Hlc(5), node: 3 }]));
         assert!(

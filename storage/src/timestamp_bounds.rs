@@ -2,16 +2,17 @@
 //!
 //! - the key's latest string write, which the version of a later write must exceed;
 //! - its latest read-modify-write (RMW), which may not be stored yet;
-//! - its latest RMW with an unknown outcome, whose row other replicas may or may not have (rare);
-//! - its latest failover: a new primary has taken over the RMWs that were requested up to that time (rare).
+//! - its latest RMW with an unknown outcome (rare), whose row other replicas may or may not have;
+//! - its latest failover (rare), which is the time up to which a new primary has taken over the key's RMWs.
 
 use std::sync::atomic::{AtomicU64, Ordering, fence};
 
 use crate::version::Hlc;
 
 /// Log2 of the number of buckets into which keys are hashed. The buckets take 1 MiB in total. A write can
-/// wrongly appear outdated if another key in its bucket has a write that is slightly newer, by about a
-/// millisecond. With this many buckets, that happens to only about 2 in 100,000 writes.
+/// wrongly appear outdated if a newer write to another key in the same bucket arrives first, which typically
+/// requires the two writes to be within about a millisecond of each other. With this many buckets, that
+/// happens to only about 2 in 100,000 writes.
 const BUCKET_INDEX_BITS: u32 = 16;
 
 /// Number of buckets for the rare events (failovers and unknown outcomes): few enough to stay in the CPU
@@ -19,8 +20,8 @@ const BUCKET_INDEX_BITS: u32 = 16;
 const RARE_BUCKETS: usize = 1 << u8::BITS;
 
 /// The highest timestamp of any register row and of any RMW, per bucket of keys. A bound is never too low for
-/// a key. It can be too high if another key in the bucket has a higher timestamp, and after a restart, when
-/// only the store-wide maximum is known.
+/// a key. It can be too high if another key in the bucket has a higher timestamp. It can also be too high
+/// after a restart, when only the store-wide maximum is known.
 #[derive(Debug)]
 pub(crate) struct TimestampBounds {
     /// The store-wide upper bound on timestamps at startup. No bound is lower than this.
@@ -62,7 +63,7 @@ struct Bucket {
 }
 
 impl TimestampBounds {
-    /// Creates the bounds for a store that has no row newer than `initial`.
+    /// Creates the bounds for a store that has no row newer than `initial_bound`.
     pub(crate) fn new(initial: Hlc) -> TimestampBounds {
         TimestampBounds {
             initial,
@@ -86,10 +87,10 @@ impl TimestampBounds {
         self.read(hash, |bucket| &bucket.latest_write)
     }
 
-    /// Records that an RMW with timestamp `hlc` begins on the key with `hash`. For any concurrent commit,
-    /// either the RMW's read sees the row, or the commit sees the RMW through
-    /// [`TimestampBounds::latest_rmw`]: both sides execute a full memory fence between their write and their
-    /// read.
+    /// Records that an RMW with timestamp `hlc` begins on the key with `hash`. If a row of the key is
+    /// committed concurrently, either the RMW's read sees that row, or the commit sees the RMW through
+    /// [`TimestampBounds::latest_rmw`]. This holds because both the RMW and the commit execute a full memory
+    /// fence between their write and their read.
     pub(crate) fn begin_rmw(&self, hash: u64, hlc: Hlc) {
         if let Some(bucket) = self.bucket(hash) {
             bucket.latest_rmw.fetch_max(hlc.0, Ordering::SeqCst);

@@ -12,8 +12,8 @@
 //! Each slot has its own leaves ([`leaves`]) in a column family. Their sum, the root, is also kept in memory.
 //! A *segment* is a sixteenth of a slot. Commits mark the segments that they change as dirty ([`marks`]), and
 //! a digest request first rehashes the leaves that overlap dirty segments. There is no background hashing:
-//! frequently written segments would be rehashed and marked dirty many times between two anti-entropy
-//! sessions.
+//! it would waste work, because frequently written segments would be rehashed and marked dirty again many
+//! times between two anti-entropy sessions.
 //!
 //! A slot is *stale* if it must be rehashed entirely, because its dirty marks do not show what is out of
 //! date: part of its tree is corrupt, or a flush version or GC watermark has advanced and now hides keys that
@@ -128,8 +128,8 @@ pub struct KeyState {
     pub newest: Version,
     /// Whether the key has a value, even an expired one. False for a deleted key.
     pub is_live: bool,
-    /// Whether the key has so many or such long elements that anti-entropy should send only the elements that
-    /// differ, instead of the whole record.
+    /// Whether the key's elements are so numerous or so long that anti-entropy should send only the elements
+    /// that differ, instead of the whole record.
     pub is_large: bool,
 }
 
@@ -253,13 +253,14 @@ impl MerkleTrees {
         })
     }
 
-    /// Adds an empty set of stale slots to `batch`, for a new directory without rows.
+    /// Initializes the trees of a new data directory, which has no rows: adds an empty set of stale slots to
+    /// `batch`.
     pub(crate) fn put_empty(batch: &mut Batch) {
         put_stale(&SlotSet::default(), batch);
     }
 
-    /// Begins a commit of `batch`. Adds a dirty mark for each segment that it changes, unless an earlier
-    /// commit has already marked that segment.
+    /// Begins a commit of `batch`. Adds a dirty mark for each segment that the batch changes, unless an
+    /// earlier commit has already marked that segment.
     pub(crate) fn begin(&self, batch: &mut Batch) -> PendingMarks<'_> {
         let guard = self.marks.enter();
         let mut new_segments: Vec<u32> =
@@ -275,9 +276,9 @@ impl MerkleTrees {
         PendingMarks { guard, new_segments }
     }
 
-    /// Waits for all commits in flight, and returns `true`. It does so by ending the current
-    /// [generation](marks) of commits, which requires `hashing_lock`. If that lock is taken and `blocking` is
-    /// not set, returns `false` without waiting.
+    /// Waits for all commits in flight, and then returns `true`. It waits by ending the current
+    /// [generation](marks) of commits, which requires `hashing_lock`. If another thread holds that lock and
+    /// `wait_for_lock` is false, returns `false` without waiting.
     pub(crate) fn await_commits(&self, blocking: bool) -> bool {
         let exclusive = if blocking { Some(self.hashing_lock.lock()) } else { self.hashing_lock.try_lock() };
         exclusive.map(|_exclusive| self.marks.take(&[])).is_some()

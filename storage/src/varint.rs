@@ -16,7 +16,8 @@ pub const fn length(value: u64) -> usize {
     ((value | 1).ilog2() / 7 + 1) as usize
 }
 
-/// Parses an integer from the front of `bytes`. Rejects one that is truncated or not in shortest form.
+/// Parses an integer from the front of `bytes`. Returns it together with the remaining bytes, or `None` if
+/// its encoding is truncated, overflows, or is not in shortest form.
 #[inline]
 pub fn take(bytes: &[u8]) -> Option<(u64, &[u8])> {
     match bytes {

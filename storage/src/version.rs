@@ -1,4 +1,5 @@
-//! Versions: the one total order that decides which row of a cell is newest.
+//! Versions and timestamps. Versions are totally ordered, and that order decides which row of a cell is
+//! newest.
 
 use std::fmt;
 
@@ -23,7 +24,8 @@ impl Hlc {
     }
 }
 
-/// When and where a row was written: its coordinator's timestamp, then the coordinator's node ID.
+/// When and where a row was written: the timestamp and the node ID of its coordinator. Versions are ordered
+/// by timestamp first, and then by node ID.
 ///
 /// Versions are compared the same way on every node, so every replica picks the same newest row.
 /// Two rows of a cell that have the same version are identical.

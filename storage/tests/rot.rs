@@ -1,5 +1,5 @@
-//! Tests of bit rot. Corruption is detected, and reads return an error, never stale data. Salvage keeps
-//! everything readable, and the store is healthy again once the lost rows are repaired.
+//! Tests of bit rot. Corruption is detected, and reads return an error, never stale data. Salvage keeps all
+//! data that is still readable, and the store is healthy again once the lost rows are repaired.
 #![cfg(feature = "rocksdb")]
 #![allow(
     clippy::unwrap_used,
@@ -73,7 +73,7 @@ fn has_rows(table: &Path) -> bool {
     std::fs::read(table).unwrap().windows(4).any(|bytes| bytes == b"key:")
 }
 
-/// Corrupts every block of the SST file `table`.
+/// Flips one bit in every block of the SST file `table`.
 fn destroy(table: &Path) {
     (0..table.metadata().unwrap().len() / 4_000).for_each(|block| flip_bit(table, block * 4_000));
 }
@@ -85,8 +85,8 @@ fn flip_bit(file: &Path, at: u64) {
     opened.write_all_at(&[byte[0] ^ 0x10], at).unwrap();
 }
 
-/// Reads every key. The result for each key is the round of writes (see [`put`]) that its value comes from,
-/// `None` if the key is absent, or an error.
+/// Reads every key. The result for each key is the round of writes (see [`write_keys`]) that its value comes
+/// from, `None` if the key is absent, or an error.
 fn read_all(store: &Store) -> BTreeMap<u64, Result<Option<u64>, StorageError>> {
     let read = |number| {
         let record = store.read(KeyRef::new(0, &key(number)))?;
@@ -103,8 +103,8 @@ fn unreadable_keys(all: &BTreeMap<u64, Result<Option<u64>, StorageError>>) -> Ve
     all.iter().filter(|(_, found)| found.is_err()).map(|(number, _)| *number).collect()
 }
 
-/// Simulates anti-entropy: stores all rows again, and clears the *repair marks*, the notes that a slot needs
-/// anti-entropy.
+/// Simulates anti-entropy: stores all rows again, and clears the *repair marks*, which record that a slot
+/// needs anti-entropy.
 fn repair(store: &Store, newest_round: impl Fn(u64) -> u64) {
     for number in 0..KEYS {
         let (key, value) = (key(number), value(number, newest_round(number)));
@@ -144,7 +144,7 @@ fn populated_store(dir: &Path, level: Level) -> Store {
     store
 }
 
-/// A copy of the store's files.
+/// Copies the files in `dir` to a new temporary directory.
 fn copy_dir(dir: &Path) -> TempDir {
     let copy = tempfile::tempdir().unwrap();
     for entry in std::fs::read_dir(dir).unwrap().map(Result::unwrap) {
@@ -242,7 +242,7 @@ fn a_compaction_that_hits_corruption_does_not_stop_writes() {
         }
         store.compact().unwrap();
         put(&store, 0..1, 2);
-        assert!(!store.corruption_stats().needs_salvage, "compactions run again");
+        assert!(!store.corruption_stats().needs_salvage, "compactions succeed again after the salvage");
         repair(&store, newest_round);
         check_repaired(&store, newest_round);
     }
@@ -357,7 +357,7 @@ fn corruption_in_other_column_families_is_salvaged_or_reported_with_the_file_nam
             reported += 1;
         }
     }
-    assert!(salvaged > 0 && reported > 0, "{salvaged} {reported}");
+    assert!(salvaged > 0 && reported > 0, "{salvaged} files salvaged, {reported} files reported as corrupt");
 }
 
 /// An SST file holds RocksDB's deletion markers for rows that are in older files. Corruption of that file
@@ -453,7 +453,7 @@ fn a_wrong_record_length_in_the_manifest_is_corruption_but_a_truncated_last_reco
     let (manifest, mut at) = (std::fs::read(&path).unwrap(), 0);
     while at < manifest.len() {
         flip_bit(&path, at as u64 + 5);
-        assert!(matches!(try_open(dir.path()), Err(StorageError::Corrupt { .. })), "the record at {at}");
+        assert!(matches!(try_open(dir.path()), Err(StorageError::Corrupt { .. })), "the record at offset {at}");
         flip_bit(&path, at as u64 + 5);
         at += 7 + usize::from(u16::from_le_bytes([manifest[at + 4], manifest[at + 5]]));
     }

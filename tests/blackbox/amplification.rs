@@ -44,7 +44,7 @@ fn assert_fails(reply: &Reply, prefix: &str) {
 
 #[track_caller]
 fn assert_memory_bounded(node: &Node) {
-    assert!(node.memory_peak() < PEAK_BYTES_MAX, "{} MiB", node.memory_peak() >> 20);
+    assert!(node.memory_peak() < PEAK_BYTES_MAX, "peak of {} MiB", node.memory_peak() >> 20);
 }
 
 /// Runs `commands` in a transaction, and returns the reply to `EXEC`.
@@ -132,7 +132,7 @@ fn a_replica_catches_up_even_if_it_missed_more_elements_than_fit_in_one_write() 
 /// key name makes the `RPUSH` in this test a large write, because each element is stored with a copy of that
 /// name.
 #[test]
-fn a_push_that_is_committed_outside_of_the_event_loop_wakes_a_blocked_client() {
+fn a_large_rpush_that_is_committed_on_a_background_thread_wakes_a_blocked_client() {
     let cluster = Cluster::start(1);
     let (mut blocked, mut client, key) = (cluster.client(0), cluster.client(0), "k".repeat(1024));
     blocked.send_raw(&encode(&[b"BLPOP", key.as_bytes(), b"0"])).unwrap();
@@ -142,7 +142,7 @@ fn a_push_that_is_committed_outside_of_the_event_loop_wakes_a_blocked_client() {
 }
 
 #[test]
-fn commands_that_name_a_key_or_element_many_times_use_bounded_memory() {
+fn commands_with_repeated_or_very_long_arguments_use_bounded_memory() {
     let cluster = Cluster::start(1);
     let (mut client, value) = (cluster.client(0), "v".repeat(MIB));
     for line in [
@@ -182,6 +182,8 @@ fn commands_that_name_a_key_or_element_many_times_use_bounded_memory() {
     }
     assert_eq!(client.run(&repeated("PFCOUNT", "sketch", 200_000)), client.run("PFCOUNT sketch"));
     assert_eq!(client.run(&repeated("PFMERGE merged", "sketch", 200_000)), Reply::ok());
+    // The XOR of an odd number of copies is the string itself, in which each byte has five set bits. The XOR
+    // of an even number of copies has no set bits.
     for (times, bits) in [(5_001, 5 * MIB), (5_000, 0)] {
         assert_eq!(client.run(&repeated("BITOP XOR result", "string", times)), integer_reply(MIB));
         assert_eq!(client.run("BITCOUNT result"), integer_reply(bits));
@@ -205,7 +207,7 @@ fn bitfield_accesses_only_the_chunks_that_contain_its_fields() {
 }
 
 #[test]
-fn sparse_strings_are_not_expanded_without_bound() {
+fn commands_that_would_expand_sparse_strings_beyond_the_budget_are_rejected() {
     let cluster = Cluster::start(1);
     let mut client = cluster.client(0);
     let keys = number_arguments(0..20);
@@ -220,7 +222,7 @@ fn sparse_strings_are_not_expanded_without_bound() {
 }
 
 #[test]
-fn restore_rejects_payloads_that_expand_without_bound() {
+fn restore_rejects_small_payloads_that_would_need_too_much_memory() {
     let cluster = Cluster::start(1);
     for (name_bytes, entries, error) in
         [(500_000, 10_000, "ERR group or consumer name"), (1_000, 100_000, "ERR consumer name length")]
@@ -242,7 +244,7 @@ fn restore_rejects_payloads_that_expand_without_bound() {
 }
 
 #[test]
-fn a_transaction_over_the_budget_fails_as_a_whole() {
+fn a_transaction_or_script_that_exceeds_the_budget_fails_as_a_whole() {
     let cluster = Cluster::start(1);
     let mut client = cluster.client(0);
     assert_eq!(client.run(&format!("SETRANGE big {} x", 16 * MIB)), integer_reply(16 * MIB + 1));
@@ -263,7 +265,7 @@ fn a_transaction_over_the_budget_fails_as_a_whole() {
 }
 
 #[test]
-fn a_transaction_over_a_limit_does_not_fail_the_rest_of_its_group_commit() {
+fn a_script_that_exceeds_a_limit_does_not_affect_the_other_scripts_in_its_group_commit() {
     let cluster = Cluster::start(1);
     let long = "k".repeat(2_000);
     let mut clients: Vec<Client> = (0..16).map(|_| cluster.client(0)).collect();
@@ -297,7 +299,8 @@ fn unread_replies_and_uploads_share_one_budget() {
         assert_eq!(&first, b"$");
         slow_readers.push(slow_reader);
     }
-    // The two unread replies occupy 630 MiB, so less than 20 MiB of the budget is left.
+    // Neither slow reader has read its first reply to the end. These two replies occupy 630 MiB of the 640
+    // MiB budget, so the requests with large values below must be rejected.
     assert_fails(&client.run("GET medium"), "OOM");
     assert_eq!(client.run("SET small v"), Reply::ok());
 
@@ -374,17 +377,18 @@ fn a_long_transaction_does_not_block_other_clients() {
                     .chain([last, "CLIENT TRACKING OFF".into()]),
             )
         });
-        // `CLIENT LIST` reads a shared copy of each connection's settings, including its name. The
-        // transaction contains `CLIENT TRACKING OFF` only because that command updates the shared copy even
-        // in the middle of a transaction. The other client can therefore see the name `running` while the
-        // transaction runs.
+        // `CLIENT LIST` reads each connection's name from a copy of that connection's settings. The
+        // transaction contains `CLIENT TRACKING OFF` only because that command updates the copy even in the
+        // middle of a transaction. `observer` can therefore see the name `running` while the transaction
+        // runs.
         eventually("CLIENT LIST shows the running transaction", || {
             other.run("CLIENT LIST").text().contains("name=running").then_some(()).ok_or(())
         });
     });
 }
 
-/// Sends `requests`, and resets the connection without reading the replies.
+/// Sends `requests` on a new connection, and aborts the connection with a TCP reset instead of reading their
+/// replies.
 fn send_and_reset(node: &Node, requests: &[u8]) {
     let mut stream = TcpStream::connect(("127.0.0.1", node.port)).unwrap();
     // Errors are ignored, because the node closes this connection if it already has `maxclients` clients. If
@@ -394,7 +398,8 @@ fn send_and_reset(node: &Node, requests: &[u8]) {
     socket2::SockRef::from(&stream).set_linger(Some(std::time::Duration::ZERO)).unwrap();
 }
 
-/// Starts a script that locks the key `hot` until the returned client is dropped.
+/// Starts an endless script that holds the lock of the key `hot`. Dropping the returned client ends the
+/// script.
 fn lock_hot_key(node: &Node) -> Client {
     let mut holder = node.client();
     let script = b"redis.call('incr', 'hot') while true do end";

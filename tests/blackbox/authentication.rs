@@ -1,6 +1,6 @@
-//! Authentication fails closed: when in doubt, a node denies access. The tests cover nodes that are still
-//! joining, the loss of the replicas that store the ACL users, connections to the peer port, and deleted
-//! users.
+//! Authentication fails closed: a node that cannot verify credentials denies access. The tests cover nodes
+//! that are still joining, the loss of the replicas that store the ACL users, connections to the peer port,
+//! and deleted users.
 
 use std::io;
 use std::net::{TcpListener, TcpStream};
@@ -24,6 +24,7 @@ fn assert_unauthenticated_commands_fail(client: &mut Client) {
         let lines = ["AUTH default x", "HELLO 3", "CONFIG SET timeout 9", "ACL LIST", "PING", "GET secret"];
         let replies = lines.map(|line| client.run(line));
         assert!(replies.iter().all(|reply| !reply.error().is_empty()), "{replies:?}");
+        // `replies[5]` is the reply to `GET secret`.
         if replies[5].error() == NOAUTH { Ok(()) } else { Err(replies.to_vec()) }
     });
 }
@@ -47,6 +48,7 @@ fn a_client_that_connects_to_a_joining_node_is_not_logged_in() {
     assert_eq!(early_client.run("GET secret"), Reply::bulk("42"));
 }
 
+/// Each node keeps its own copy of the ACL users, from which the lost replica is restored.
 #[test]
 fn acl_users_survive_the_loss_of_all_replicas_that_store_them() {
     let flags = ["--replication-factor", "1"];
@@ -73,7 +75,7 @@ fn acl_users_survive_the_loss_of_all_replicas_that_store_them() {
 }
 
 #[test]
-fn without_a_cluster_secret_peers_must_know_requirepass() {
+fn without_a_cluster_secret_peers_authenticate_with_the_requirepass_password() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = ["first", "stranger", "second"].map(|name| Node::new(dir.path(), name));
     let seed = seeds(&nodes[..1]);
@@ -105,7 +107,7 @@ fn relay_as_other_user(port: u16) -> String {
 }
 
 #[test]
-fn without_any_secret_a_peer_that_runs_as_another_unix_user_is_rejected() {
+fn without_a_cluster_secret_or_requirepass_a_peer_that_runs_as_another_unix_user_is_rejected() {
     if !rustix::process::geteuid().is_root() {
         eprintln!("skipped: changing the owner of a socket requires root");
         return;

@@ -23,7 +23,7 @@ fn run_gyre(cluster: &Cluster, args: &str, dir: &Path) -> Result<String, String>
     if output.status.success() { Ok(text) } else { Err(text) }
 }
 
-/// Takes a backup and returns its path.
+/// Takes a backup in `dir`, and returns the path of the new backup.
 fn back_up(cluster: &Cluster, dir: &Path) -> PathBuf {
     run_gyre(cluster, "backup", dir).unwrap().split_once(": ").unwrap().0.into()
 }
@@ -74,7 +74,7 @@ fn fill(client: &mut Client) {
     assert_eq!(client.call(&[b"FUNCTION", b"LOAD", FUNCTION]).error(), "");
 }
 
-/// Reads the data that [`fill`] writes, and returns the replies.
+/// Reads the data that [`write_sample_data`] writes, and returns the replies.
 fn contents(client: &mut Client) -> Vec<Reply> {
     let mut all = run(
         client,
@@ -115,13 +115,13 @@ fn a_backup_survives_the_loss_of_all_nodes_and_restores_into_a_cluster_of_anothe
     drop(old_cluster);
     let largest =
         sst_files(&first).into_iter().map(|path| fs::metadata(path).unwrap()).max_by_key(|file| file.len());
-    assert_eq!(largest.unwrap().nlink(), 2, "the second backup must hard-link the unchanged file");
+    assert_eq!(largest.unwrap().nlink(), 2, "both backups must share the unchanged file");
     fs::remove_dir_all(first).unwrap();
 
     let new_cluster = Cluster::start(2);
     let mut client = new_cluster.client(1);
-    // Restore twice. The second time, the cluster already has keys, so the command points out that a restore
-    // deletes nothing.
+    // Restore twice. The second time, the cluster already has keys, so `gyre restore` prints a note that it
+    // "deletes nothing".
     for had_keys in [false, true] {
         assert_eq!(
             run_gyre(&new_cluster, "restore", dir.path()).unwrap().contains("deletes nothing"),
@@ -228,6 +228,7 @@ fn corruption_in_a_backup_is_detected() {
     fs::write(sst_file, &bytes).unwrap();
     assert_rejected(run_gyre(&cluster, "restore", dir.path()), "corrupt");
     assert_rejected(run_gyre(&cluster, "backup", dir.path()), "corrupt");
+    // The failed backup must have removed `.part`, the directory of a backup in progress.
     assert!(!dir.path().join(".part").exists());
     fs::write(sst_file, &bytes[..100]).unwrap();
     assert_rejected(run_gyre(&cluster, "restore", dir.path()), "file size does not match");
@@ -260,7 +261,7 @@ fn a_url_is_rejected_as_a_backup_directory() {
 }
 
 /// `GYRE BACKUP` without arguments creates a *checkpoint*, a snapshot of the store's files. With a file name
-/// and an offset, the command reads from that file of the checkpoint.
+/// and an offset, the command returns the contents of one of the checkpoint's files, starting at that offset.
 #[test]
 fn a_checkpoint_is_private_to_its_connection_and_is_deleted_on_disconnect() {
     let mut cluster = Cluster::start(1);
@@ -272,6 +273,8 @@ fn a_checkpoint_is_private_to_its_connection_and_is_deleted_on_disconnect() {
         assert_eq!(client.run(&format!("GYRE BACKUP {name} 0")).error(), "ERR invalid checkpoint file name");
     }
     assert_ne!(other.run("GYRE BACKUP CURRENT 0").error(), "");
+    // `GYRE RESTORE` takes a key, a database number and an encoded record. It must reject a record that is
+    // malformed, or whose version is in the future.
     let future_record = Record::from_register(Version { hlc: Hlc(u64::MAX), node: 1 }, None, Some(b"v"));
     for (rows, reason) in [(future_record.encoded(), "future"), (b"", "Bad data"), (b"\xff", "Bad data")] {
         assert!(client.call(&[b"GYRE", b"RESTORE", b"k", b"0", rows]).error().contains(reason), "{reason}");
@@ -286,6 +289,7 @@ fn a_checkpoint_is_private_to_its_connection_and_is_deleted_on_disconnect() {
         .unwrap();
     run(&mut other, "AUTH app any");
     assert!(other.run("GYRE BACKUP").error().starts_with("NOPERM"));
+    // The key `users` in the internal database 254 stores the ACL users.
     assert!(other.run("GYRE RESTORE users 254 rows").error().contains("with all permissions"));
     cluster.nodes[0].kill();
     cluster.nodes[0].restart();

@@ -56,9 +56,9 @@ fn peers_connect_even_if_only_clients_can_reach_the_announced_host() {
         nodes.lines().all(|line| line.contains(" 127.0.0.9:")),
         "clients must get the announced host: {nodes}"
     );
-    // During bootstrap, the nodes connected to the seed addresses. After a restart, they connect to the peer
-    // addresses that the members advertise, and those addresses must not contain the host from
-    // `announce-host`, which is meant only for clients.
+    // Restart all nodes. During bootstrap they connected to the seed addresses, but now they connect to the
+    // peer address that each member has advertised. That address must not use the host from `announce-host`,
+    // which is meant only for clients.
     for node in &mut cluster.nodes {
         assert!(node.terminate().success());
         node.restart();
@@ -111,7 +111,7 @@ fn a_joining_node_serves_requests_immediately_and_is_assigned_slots() {
         !line.ends_with("connected")
     };
     eventually_within(Duration::from_secs(120), "the new node owns slots", || {
-        if has_slots() { Ok(()) } else { Err("none") }
+        if has_slots() { Ok(()) } else { Err("it has no slots") }
     });
     assert_eq!(cluster.client(2).run("GET k"), Reply::bulk("w"));
 }
@@ -147,7 +147,7 @@ fn the_startup_error_names_a_port_that_is_already_in_use() {
 }
 
 #[test]
-fn a_node_that_lost_its_disk_rejoins_empty_with_its_id_and_a_higher_incarnation() {
+fn a_node_that_lost_its_disk_rejoins_empty_with_its_old_id_and_a_higher_incarnation_number() {
     let mut cluster = Cluster::start(3);
     let mut client = cluster.client(0);
     for key in 0..200 {
@@ -163,7 +163,7 @@ fn a_node_that_lost_its_disk_rejoins_empty_with_its_id_and_a_higher_incarnation(
     cluster.nodes[2].start(&["--seeds", &seeds, "--node-id", &id]);
     cluster.wait_until_ready();
     let log = cluster.nodes[2].log();
-    assert!(log.contains("its data directory is empty"), "the log must report the empty disk: {log}");
+    assert!(log.contains("its data directory is empty"), "the log must report the data loss: {log}");
     let mut restarted = cluster.client(2);
     assert_eq!(restarted.status("node"), id);
     let after: i64 = restarted.status("incarnation").parse().unwrap();

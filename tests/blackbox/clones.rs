@@ -125,6 +125,8 @@ fn a_node_with_a_stale_data_directory_rejoins_immediately_but_serves_no_stale_re
     assert_eq!(cluster.client(2).run("INCRBY counter 5"), Reply::Integer(5));
     cluster.nodes[2].terminate();
     let (_dir, backup) = clones(&cluster.nodes[2..]);
+    // Each restart raises the incarnation number of node 2, so the number in the copy of its data directory
+    // falls far behind.
     for _ in 0..4 {
         cluster.nodes[2].restart();
         cluster.wait_until_ready();
@@ -166,6 +168,7 @@ fn a_restarted_node_is_never_mistaken_for_a_clone() {
     let mut cluster = Cluster::start(3);
     for round in 0..9 {
         let index = round % 3;
+        // Each node is killed twice, and then shut down gracefully once.
         if round < 6 {
             cluster.nodes[index].kill();
         } else {
@@ -199,13 +202,13 @@ fn a_clone_can_become_a_separate_cluster_that_survives_a_restart() {
     for name in ["cluster-id", "node"] {
         assert_ne!(clone.status(name), original.status(name));
     }
-    write_keys(&mut clone, "tried");
+    write_keys(&mut clone, "updated");
     let node = clone.status("node");
     clones[0].terminate();
     clones[0].restart();
     let mut clone = clones[0].client_when_ready();
     eventually_equals("the restarted clone returns all keys", &Vec::new(), || {
-        mismatches(&mut clone, "tried")
+        mismatches(&mut clone, "updated")
     });
     assert_eq!(clone.status("node"), node, "a restart must not create another cluster");
     assert_eq!(clone.run("FLUSHALL"), Reply::ok());
@@ -232,8 +235,8 @@ fn clones_of_all_nodes_form_a_new_cluster_with_all_keys() {
         let mut client = clone.client_when_ready();
         let formed = Ok(("ok".to_string(), 5));
         eventually_equals("the clones form a cluster", &formed, || clone.cluster_info());
-        // The clones have new node IDs, so the ring assigns different replicas to each key. A key is readable
-        // only after it has been transferred to its new replicas.
+        // The clones have new node IDs, so the ring may assign a key to other replicas than before. Such a
+        // key is readable only after it has been transferred to its new replicas.
         eventually("all keys are readable", || match mismatches(&mut client, "original").len() {
             0 => Ok(()),
             missing => Err(missing),

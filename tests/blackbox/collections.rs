@@ -6,12 +6,13 @@ use std::thread;
 
 use crate::support::{Client, Cluster, Reply, eventually_equals};
 
+/// The strings in an array reply.
 fn texts(reply: Reply) -> Vec<String> {
     reply.array().into_iter().map(Reply::text).collect()
 }
 
 #[test]
-fn a_collection_is_identical_on_all_nodes_and_after_a_restart() {
+fn collections_are_identical_on_all_nodes_before_and_after_a_restart() {
     let mut cluster = Cluster::start(3);
     let mut clients = cluster.clients();
     for (number, client) in (0_i64..).zip(&mut clients) {
@@ -175,14 +176,14 @@ fn a_restarted_node_receives_every_element_that_it_missed() {
         members @ Reply::Array(_) => texts(members).into_iter().collect::<BTreeSet<String>>(),
         _ => BTreeSet::new(),
     };
-    eventually_equals("hints are replayed", &["comes", "stays"].map(String::from).into(), || {
+    eventually_equals("hinted handoff has run", &["comes", "stays"].map(String::from).into(), || {
         members(&mut restarted)
     });
 }
 
-/// After a restart, a large collection has to be loaded into memory. Commands that name the elements they
-/// access, such as `ZSCORE`, do not wait until it has been loaded. Commands that need the whole collection,
-/// such as `ZRANK`, do wait.
+/// After a restart, a large collection has to be loaded into memory. Commands that access only specific
+/// elements, such as `ZSCORE`, do not wait until the collection has been loaded. Commands that need the whole
+/// collection, such as `ZRANK`, do wait.
 #[test]
 fn a_large_collection_is_usable_immediately_after_a_restart() {
     let mut cluster = Cluster::start(3);
@@ -235,7 +236,7 @@ fn a_pipelined_read_of_an_uncached_large_collection_is_answered_in_order_from_th
 }
 
 #[test]
-fn a_stale_replica_neither_revives_an_emptied_large_set_nor_blocks_writes() {
+fn a_stale_replica_neither_resurrects_an_emptied_large_set_nor_blocks_writes_to_it() {
     // This is a regression test for a bug that was found with the Python library `channels_redis`. When a
     // replica reads only some elements of a large collection, its response includes a flag that tells whether
     // the collection has other elements. In the bug, the responses of two replicas differed only in that
@@ -244,7 +245,8 @@ fn a_stale_replica_neither_revives_an_emptied_large_set_nor_blocks_writes() {
     // replica that misses writes stays stale.
     let mut cluster = Cluster::start_with(3, &["--max-hint-bytes", "0", "--repair-interval", "0"]);
     let members: String = (0..2_000).map(|member| format!(" {member}")).collect();
-    // Node 2 will become stale. The test uses 24 keys so that node 2 is the primary of at least one of them.
+    // Node 2 will become stale. The test uses 24 keys so that node 2 is almost certainly the primary of at
+    // least one of them.
     let (keys, mut client) = (0..24, cluster.client(0));
     client.run("CONSISTENCY ALL");
     keys.clone().for_each(|key| assert_eq!(client.run(&format!("SADD {key}{members}")).integer(), 2_000));

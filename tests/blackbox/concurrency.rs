@@ -24,7 +24,8 @@ fn concurrent_increments_through_all_nodes_are_each_applied_once() {
     for client in &mut cluster.clients() {
         assert_eq!(client.run("GET hits"), Reply::bulk(&expected.to_string()));
     }
-    // While the ring is stable, no two `INCR` commands return the same value, so the values can serve as IDs.
+    // As long as no node joins, leaves or fails, no two `INCR` commands return the same value, so the values
+    // can serve as IDs.
     let distinct: BTreeSet<i64> = replies.iter().copied().collect();
     assert_eq!((distinct.len(), distinct.last().copied()), (expected, i64::try_from(expected).ok()));
 }
@@ -33,7 +34,8 @@ fn concurrent_increments_through_all_nodes_are_each_applied_once() {
 fn no_acknowledged_increment_is_lost_when_a_node_dies() {
     const PER_CLIENT: usize = 200;
     let mut cluster = Cluster::start(3);
-    // `indeterminate` is the sum of the increments that timed out, and so may or may not have been applied.
+    // `indeterminate_sum` is the sum of the increments that timed out, and so may or may not have been
+    // applied.
     let (acknowledged, indeterminate) = (AtomicI64::new(0), AtomicI64::new(0));
     let clients = [cluster.client(0), cluster.client(1), cluster.client(0), cluster.client(1)];
     let victim = &mut cluster.nodes[2];
@@ -64,7 +66,7 @@ fn no_acknowledged_increment_is_lost_when_a_node_dies() {
     let value: i64 = cluster.client(1).run("GET hits").text().parse().unwrap();
     assert!(
         (acknowledged..=acknowledged + indeterminate).contains(&value),
-        "the counter is {value}, with {acknowledged} acknowledged and {indeterminate} indeterminate"
+        "counter: {value}, acknowledged sum: {acknowledged}, indeterminate sum: {indeterminate}"
     );
     cluster.nodes[2].restart();
     cluster.wait_until_ready();
@@ -94,7 +96,7 @@ fn exactly_one_concurrent_set_nx_succeeds() {
     let mut client = cluster.client(0);
     for key in 0..KEYS {
         let won: Vec<usize> = (0..6).filter(|number| winners[*number].contains(&key)).collect();
-        assert_eq!(won.len(), 1, "lock:{key} was won by {won:?}");
+        assert_eq!(won.len(), 1, "lock:{key} was acquired by the clients {won:?}");
         assert_eq!(client.run(&format!("GET lock:{key}")), Reply::bulk(&won[0].to_string()));
     }
 }

@@ -4,8 +4,8 @@ use std::thread;
 
 use crate::support::{Node, Reply, eventually_equals};
 
-/// Kills a node under load, restarts it, and checks that it still has every acknowledged write. `fsync` is
-/// the value of the `appendfsync` setting.
+/// Kills a node under load, restarts it, and checks that it still has every acknowledged write.
+/// `fsync_policy` is the value of the `appendfsync` setting.
 fn assert_survives_kill_under_load(fsync: &str) {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "node");
@@ -41,7 +41,7 @@ fn assert_survives_kill_under_load(fsync: &str) {
     for (writer, count) in acknowledged.into_iter().enumerate() {
         let lines: Vec<String> = (0..count).map(|key| format!("GET w{writer}:{key}")).collect();
         for (key, reply) in client.pipeline(&lines).into_iter().enumerate() {
-            assert_eq!(reply, Reply::bulk(&format!("value:{key}")), "w{writer}:{key} of {count}");
+            assert_eq!(reply, Reply::bulk(&format!("value:{key}")), "w{writer}:{key} ({count} keys written)");
         }
     }
 }

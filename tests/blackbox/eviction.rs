@@ -15,6 +15,7 @@ fn run_for_each_key(client: &mut Client, keys: Range<usize>, command: impl Fn(us
     }
 }
 
+/// The number of keys `k:N` that exist, for `N` in `keys`.
 fn count_existing(client: &mut Client, keys: Range<usize>) -> i64 {
     let lines: Vec<String> = keys.map(|key| format!("EXISTS k:{key}")).collect();
     client.pipeline(&lines).into_iter().map(Reply::integer).sum()
@@ -31,9 +32,10 @@ fn set_everywhere(clients: &mut [Client], setting: &str) {
 }
 
 #[test]
-fn lfu_keeps_keys_read_on_any_node_and_evicts_the_rest_from_all_replicas() {
+fn lfu_eviction_keeps_keys_that_are_read_through_any_node_and_evicts_other_keys_from_all_replicas() {
     let mut cluster = Cluster::start_with(3, &["--max-data", "1gb", "--maxmemory-policy", "allkeys-lfu"]);
     let mut clients = cluster.clients();
+    // With an `allkeys-` eviction policy, the grace period of tombstones defaults to one hour.
     assert_eq!(clients[0].status("tombstone-grace-seconds"), "3600");
     let script = clients[0].run("SCRIPT LOAD return(1)").text();
     clients[0].run("CONSISTENCY ALL");
@@ -68,6 +70,7 @@ fn lfu_keeps_keys_read_on_any_node_and_evicts_the_rest_from_all_replicas() {
         evicted + count_existing(&mut restarted, 0..2_000)
     });
     assert_eq!(count_existing(&mut restarted, 0..100), 100);
+    // Scripts are never evicted.
     assert_eq!(restarted.run(&format!("EVALSHA {script} 0")), Reply::Integer(1));
 }
 
@@ -87,6 +90,7 @@ fn a_full_node_with_no_evictable_keys_rejects_writes_until_keys_are_deleted() {
         other => Err(other),
     });
     assert!(error.starts_with("OOM"), "{error}");
+    // As in Redis, a command in a script fails with `OOM` only if the script has not written anything yet.
     assert!(client.run("EVAL redis.call('set','a','b') 0").error().contains("OOM"));
     assert_eq!(client.run("EVAL redis.call('del','a');redis.call('set','a','b') 0"), Reply::Null);
     assert_eq!(client.run("ACL SETUSER app off"), Reply::ok());

@@ -9,7 +9,7 @@ fn expired_key_count(client: &mut Client) -> u64 {
 }
 
 /// No replica may drop an expired collection on its own, because another replica may have received a write
-/// that extends the TTL.
+/// that extends the TTL. Instead, the key's primary deletes the collection.
 #[test]
 fn expired_collections_are_deleted_on_every_replica() {
     const KEYS: usize = 100;
@@ -76,8 +76,8 @@ fn every_replica_sweeps_each_expired_key_exactly_once() {
     assert_eq!(clients[2].run("APPEND e:3 tail"), Reply::Integer(4));
     clients[1].run("CONFIG RESETSTAT");
     assert_eq!(expired_key_count(&mut clients[1]), 0);
-    // A node that was down when a key expired sweeps the key on its own after it restarts, and receives no
-    // stale value from its peers.
+    // A node that was down when a key expired sweeps the key on its own after it restarts, and its peers do
+    // not send it the expired value again.
     clients[0].run("SET late value PX 1000");
     cluster.nodes[2].kill();
     cluster.wait_until_marked_down(&[2]);

@@ -52,10 +52,10 @@ fn a_node_is_healthy_only_while_all_slots_have_a_quorum() {
 }
 
 /// The test freezes two of the three nodes with SIGSTOP. The remaining node rejects requests as soon as its
-/// links to those peers have stalled. Its health state must change at the same time, although the gossip
-/// failure detector takes longer to mark those peers as down.
+/// links to those peers have stalled. That node's health state must change to `unavailable` at the same time,
+/// although the gossip failure detector takes longer to mark those peers as down.
 #[test]
-fn the_health_state_is_unavailable_as_soon_as_frozen_peers_cause_requests_to_be_rejected() {
+fn the_health_state_changes_as_soon_as_a_node_rejects_requests_because_its_peers_are_frozen() {
     let cluster = Cluster::start(3);
     let mut client = cluster.client(0);
     for node in &cluster.nodes[1..] {
@@ -66,7 +66,8 @@ fn the_health_state_is_unavailable_as_soon_as_frozen_peers_cause_requests_to_be_
         reply => Err(reply),
     });
     // Each of the node's two workers detects unresponsive peers on its own. Allow time for both workers to
-    // record those peers in the node's shared statistics, from which the health state is computed.
+    // mark those peers as unresponsive in the node's shared statistics, from which the health state is
+    // computed.
     std::thread::sleep(Duration::from_millis(200));
     assert_eq!(health_state(&mut client), "unavailable");
     for node in &cluster.nodes[1..] {

@@ -1,4 +1,7 @@
 //! The HTTP key-value API, as used by a program without a Redis client.
+//!
+//! Several tests log in with the header `Authorization: Basic YTpi`. `YTpi` is the Base64 encoding of `a:b`:
+//! the user `a` with the password `b`.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -116,6 +119,8 @@ fn conditional_writes_check_the_etag() {
 fn concurrent_writes_are_returned_as_siblings() {
     let (_nodes, http_ports, _dir) = start(1, &[]);
     let port = http_ports[0];
+    // The header `Gyre-Context` carries the causal context. A write with an empty context replaces no
+    // sibling.
     for value in ["tea", "milk"] {
         assert_eq!(send(port, "PUT", "/kv/cart", &["Gyre-Context:"], value.as_bytes()).status, 204);
     }
@@ -151,6 +156,7 @@ fn a_disconnected_client_does_not_delay_shutdown() {
     let (mut nodes, http_ports, _dir) = start(3, &["--request-timeout-ms", "5000"]);
     nodes[1].freeze();
     nodes[2].freeze();
+    // Each client sends a write, which has to wait for the frozen nodes, and then disconnects.
     for _ in 0..5 {
         let mut stream = TcpStream::connect(("127.0.0.1", http_ports[0])).unwrap();
         stream.write_all(b"PUT /kv/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n\r\nv").unwrap();
@@ -210,7 +216,7 @@ fn access_to_keys_requires_the_password_and_fails_with_503_without_a_quorum() {
 }
 
 #[test]
-fn the_web_page_shows_the_cluster_only_to_authorized_users() {
+fn the_web_ui_shows_the_cluster_overview_only_to_authorized_users() {
     let (nodes, http_ports, _dir) = start(1, &["--requirepass", "secret"]);
     let page = get(http_ports[0], "/");
     assert!(page.header("content-security-policy").unwrap().starts_with("default-src 'none'"));
@@ -218,7 +224,6 @@ fn the_web_page_shows_the_cluster_only_to_authorized_users() {
     assert_eq!(admin.run("AUTH secret"), Reply::ok());
     assert_eq!(admin.run("ACL SETUSER a on >b ~* +@all -@admin"), Reply::ok());
     let status = |headers: &[&str]| send(http_ports[0], "GET", "/overview", headers, b"").status;
-    // `YTpi` is the Base64 encoding of `a:b`: the user `a` with the password `b`.
     let authorization = "Authorization: Basic YTpi";
     assert_eq!((status(&[]), status(&[authorization])), (401, 403));
     assert_eq!(admin.run("ACL SETUSER a resetkeys -@all +gyre|overview"), Reply::ok());
@@ -307,7 +312,7 @@ fn failed_logins_appear_in_the_acl_log_and_error_codes_from_scripts_stay_out_of_
         (Some(&Reply::bulk("auth")), Some(&Reply::bulk("a")))
     );
     // A script can return any text as an error code, even a secret. So the metrics must count an unknown code
-    // under the label `OTHER`.
+    // under the label `OTHER`, instead of revealing it.
     assert!(admin.call(&[b"EVAL", b"return {err = 'HUNTER2 leaked'}", b"0"]).error().starts_with("HUNTER2"));
     let metrics = get(http_ports[0], "/metrics");
     assert!(!metrics.text().contains("HUNTER2") && metrics.text().contains("code=\"OTHER\"} 1"));
@@ -334,7 +339,8 @@ fn unread_key_listings_count_against_the_memory_budget() {
     let (nodes, ports, _dir) = start(1, &[]);
     let script = "for i = 1, 100 do redis.call('set', string.rep('-', 60000) .. i, 1) end";
     assert_eq!(nodes[0].client().call(&[b"EVAL", script.as_bytes(), b"0"]), Reply::Null);
-    // Each response is 18 MB long, so 60 unread responses would exceed the memory budget of 640 MiB.
+    // Each response lists 6 MB of key names, which take 18 MB once they are percent-encoded. So 60 unread
+    // responses would exceed the memory budget of 640 MiB.
     let request = |_| {
         let mut stream = TcpStream::connect(("127.0.0.1", ports[0])).unwrap();
         stream.write_all(b"GET /kv?limit=1000 HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();

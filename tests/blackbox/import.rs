@@ -13,21 +13,24 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::{Client, Cluster, Reply, client::encode, eventually_equals, node::gyre};
 
-/// A dump written by `redis-server`; see `rdb/testdata/make.py`.
+/// The path of a dump written by `redis-server`; see `rdb/testdata/make.py`.
 const DUMP: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/rdb/testdata/redis-7.2.rdb");
+/// The number of keys that the dump has in database 0. The dump has one more key, in database 3.
 const DUMP_KEYS: i64 = 20;
 
+/// Asserts that the command has succeeded, and returns its standard output.
 fn expect_success(output: &Output) -> String {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
+/// Asserts that the command has failed, and returns its error output.
 fn expect_failure(output: &Output) -> String {
     assert!(!output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-/// Checks a sample of the contents of [`DUMP`].
+/// Checks a sample of the contents of the dump at [`DUMP_PATH`].
 fn assert_dump_contents(client: &mut Client) {
     for (line, reply) in [
         ("LLEN list:long", Reply::Integer(2_001)),
@@ -106,6 +109,9 @@ fn many_expired_keys_in_a_log_do_not_affect_the_expiry_of_a_live_key() {
     assert_eq!(cluster.client(0).run("KEYS *").array().len(), 1);
 }
 
+/// A log may begin with a dump. Both keys in this dump expired long ago, but the commands that follow the
+/// dump must still find them: `INCR` keeps the expiry time of `counted`, and `PERSIST` removes that of
+/// `persisted`.
 #[test]
 fn keys_of_a_dump_expire_only_after_the_log_has_been_replayed() {
     let cluster = Cluster::start(1);
@@ -167,11 +173,12 @@ fn keys_derived_from_a_skipped_key_are_skipped_too() {
 }
 
 #[test]
-fn an_interrupted_import_is_reported_and_leaves_no_partially_replayed_log() {
+fn an_interrupted_import_of_a_log_is_reported_and_writes_no_key_to_the_cluster() {
     let cluster = Cluster::start(1);
     let (node, temp_dir) = (&cluster.nodes[0], tempfile::tempdir().unwrap());
     // The log is larger than the pipe's buffer and the importer's buffer combined. So when `write_all`
-    // returns, the importer has already replayed some batches of commands.
+    // returns, the importer has already replayed some batches of commands. It replays them on a temporary
+    // node, and copies the resulting keys to the cluster only at the end.
     let mut lines = vec!["SET token v PXAT 4102444800000".to_string()];
     lines.resize(5_000, format!("APPEND text{} x", "-".repeat(200)));
     for signal in [Signal::INT, Signal::TERM, Signal::KILL] {
@@ -273,7 +280,10 @@ fn only_the_last_file_of_a_log_may_be_truncated_and_no_key_is_imported_from_an_i
     write_aof(&path_of("swaps"), &["SET k 1", "SWAPDB 0 1"]);
     write_aof(&path_of("next"), &["SET next 1"]);
     fs::write(path_of("a.manifest"), "file cut seq 1 type i\nfile next seq 2 type i\n").unwrap();
+    // With an empty name, the whole directory is imported. Its manifest lists the truncated file `cut` before
+    // another file.
     assert!(expect_failure(&import("")).contains("cut: the data is truncated"));
+    // `SWAPDB` cannot be replayed, so the error advises the operator to have Redis rewrite the log.
     assert!(expect_failure(&import("swaps")).contains("BGREWRITEAOF"));
     assert_eq!(client.run("DBSIZE"), Reply::Integer(0));
     let truncated_import = import("cut");

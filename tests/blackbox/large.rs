@@ -17,7 +17,7 @@ const BASELINE_BYTES_MAX: usize = 450 * MEGABYTE;
 /// can reach a replica so late that hinted handoff or anti-entropy delivers it again, which requires two more
 /// copies. The sixth copy is a safety margin.
 const COPIES_MAX: usize = 6;
-/// These flags set the request timeout to its default in production, which is about as long as Redis clients
+/// These flags set the request timeout to its production default, which is about as long as Redis clients
 /// typically wait for a reply. Test nodes otherwise have a longer timeout.
 const FLAGS: &[&str] = &["--request-timeout-ms", "5000"];
 
@@ -47,10 +47,12 @@ fn many_concurrent_writes_of_one_megabyte_each_all_succeed() {
     let cluster = Cluster::start_with(3, FLAGS);
     let value = random_bytes(1, MEGABYTE);
     let mut client = cluster.client(0);
+    // First, one `MSET` writes 70 keys.
     let keys: Vec<String> = (0..70).map(|key| format!("m{key}")).collect();
     let pairs = keys.iter().flat_map(|key| [key.as_bytes(), &value]);
     assert_eq!(client.call(&[&b"MSET"[..]].into_iter().chain(pairs).collect::<Vec<_>>()), Reply::ok());
 
+    // Next, a pipeline writes one key 100 times.
     let set = encode(&[b"SET", b"p", &value]);
     let connection = cluster.client(1);
     let replies = thread::scope(|scope| {
@@ -60,6 +62,7 @@ fn many_concurrent_writes_of_one_megabyte_each_all_succeed() {
     });
     assert!(replies.iter().all(|reply| *reply == Reply::ok()), "{replies:?}");
 
+    // Finally, 200 concurrent clients write one key each.
     thread::scope(|scope| {
         for key in 0..200 {
             let (cluster, value) = (&cluster, &value);

@@ -2,8 +2,8 @@
 
 use crate::support::{Client, Node, Reply};
 
-/// The value that the `memory` setting has by default in a 512 MB container. The setting limits the total
-/// size of the caches and memtables.
+/// The default value of the `memory` setting in a container with 512 MB of memory. The setting limits the
+/// total size of the caches and memtables.
 const MEMORY: &str = "192mb";
 /// The most resident memory that the node may use: the container's 512 MB, minus the memory that the kernel
 /// needs on behalf of the process.
@@ -16,6 +16,7 @@ fn value(key: u64) -> String {
     (0..25).map(|part| format!("{:020}", (key + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15 + part))).collect()
 }
 
+/// Writes `key_count` keys, numbered from zero.
 fn set_all(client: &mut Client, keys: u64) {
     for first in (0..keys).step_by(KEYS_PER_PIPELINE as usize) {
         let lines: Vec<String> =
@@ -24,8 +25,8 @@ fn set_all(client: &mut Client, keys: u64) {
     }
 }
 
-/// Reads one in every `step` keys and checks their values. The keys of each pipeline are spread over the
-/// whole data set.
+/// Checks the values that [`write_keys`] has written. `keys` is the number of written keys, of which one in
+/// every `step` is read. Each pipeline reads keys that are spread over the whole data set.
 fn assert_values(client: &mut Client, keys: u64, step: u64) {
     for first in (0..keys / KEYS_PER_PIPELINE).step_by(step as usize) {
         let keys = (first..keys).step_by((keys / KEYS_PER_PIPELINE) as usize);
@@ -56,5 +57,5 @@ fn a_node_fits_in_a_small_container_regardless_of_data_size() {
     set_all(&mut client, KEYS);
     assert_values(&mut client, KEYS, 4);
     let peak: u64 = client.info("memory", "used_memory_peak").parse().unwrap();
-    assert!(peak < RESIDENT_BYTES_MAX, "{} MB", peak >> 20);
+    assert!(peak < RESIDENT_BYTES_MAX, "peak of {} MB", peak >> 20);
 }

@@ -6,10 +6,12 @@ use crate::support::{Client, Cluster, Reply, eventually, eventually_equals};
 /// not consider each other unresponsive on a busy machine.
 fn start() -> Cluster {
     let cluster = Cluster::start_with(3, &["--slowlog-log-slower-than", "0", "--stall-timeout-ms", "10000"]);
+    // Wait until no node is marked as down.
     cluster.wait_until_marked_down(&[]);
     cluster
 }
 
+/// The *overview* is the summary of the whole cluster that `gyre top` prints.
 #[test]
 fn the_overview_shows_the_activity_of_other_nodes_and_lists_down_nodes() {
     let mut cluster = start();
@@ -34,7 +36,7 @@ fn the_overview_shows_the_activity_of_other_nodes_and_lists_down_nodes() {
 }
 
 #[test]
-fn gyre_all_runs_a_permitted_command_on_every_node() {
+fn the_gyre_all_command_runs_a_permitted_command_on_every_node() {
     let mut cluster = start();
     cluster.client(1).run("STRLEN slow");
     cluster.nodes[2].kill();
@@ -52,10 +54,11 @@ fn gyre_all_runs_a_permitted_command_on_every_node() {
     assert_eq!(client.run("ACL SETUSER a on >b +gyre|all +latency"), Reply::ok());
     assert_eq!(client.run("AUTH a b"), Reply::ok());
     assert!(client.run("GYRE ALL SLOWLOG GET").error().starts_with("NOPERM"));
+    // The reply has an address and a result for each of the three nodes.
     assert_eq!(client.run("GYRE ALL LATENCY LATEST").array().len(), 6);
 }
 
-/// The next command that `monitor` receives.
+/// Reads the next line of `MONITOR` output from `monitor`, and returns the command that the line shows.
 fn next_command(monitor: &mut Client) -> String {
     let Reply::Simple(line) = monitor.receive().unwrap() else { panic!("expected a simple string") };
     line.split_once("] ").unwrap().1.replace('"', "")

@@ -101,7 +101,7 @@ fn a_node_listens_on_every_address_it_is_given() {
 }
 
 #[test]
-fn a_node_outlives_the_terminal_that_started_it() {
+fn a_node_keeps_running_after_sighup() {
     let mut cluster = Cluster::start(1);
     cluster.nodes[0].send_sighup();
     cluster.nodes[0].wait_for_log("SIGHUP");
@@ -110,7 +110,7 @@ fn a_node_outlives_the_terminal_that_started_it() {
 }
 
 #[test]
-fn an_idle_worker_sleeps() {
+fn an_idle_worker_thread_rarely_wakes_up() {
     let cluster = Cluster::start(1);
     for mut client in [cluster.client(0), cluster.client(0)] {
         assert_eq!(client.run("SET k v"), Reply::ok());
@@ -132,7 +132,8 @@ fn clients_cannot_use_up_the_file_descriptors_that_the_store_needs() {
     let mut client = node.client_when_ready();
     client.run("AUTH p");
     // Of the 700 descriptors, 256 are reserved for SST files, and 256 for peer connections and other uses. A
-    // quarter of the remaining 188 is reserved for HTTP connections, which leaves 141 for Redis clients.
+    // quarter of the remaining 188 descriptors is reserved for HTTP connections, which leaves 141 for Redis
+    // clients.
     assert_eq!(
         client.run("CONFIG GET maxclients").array()[1],
         Reply::bulk("141"),
@@ -233,6 +234,7 @@ fn hot_keys_are_reported() {
     assert_eq!((&hottest["key"], &hottest["db"]), (&"viral".into(), &0.into()), "{keys}");
     let number = |name: &str| hottest[name].as_u64().unwrap();
     let (reads, writes) = (number("reads-per-second"), number("writes-per-second"));
+    // Each read or write of the key transfers its 12-byte value.
     assert!(reads > 0 && number("bytes-per-second") == (reads + writes) * 12, "{keys}");
 }
 
@@ -283,7 +285,7 @@ fn gyre_replicas_reports_the_state_of_each_replica() {
     assert_eq!(
         versions.len(),
         2,
-        "two replicas must have the newest version, and one must not respond: {report:?}"
+        "the two live replicas must report the same version, and the dead replica no version: {report:?}"
     );
     for replica in &replicas {
         let (state, bytes) = match replica.field("address") == Some(&dead) {
@@ -301,7 +303,8 @@ fn gyre_replicas_reports_the_state_of_each_replica() {
     });
 }
 
-/// A `gyre dev` process. Dropping it shuts it down gracefully, so that its nodes stop too.
+/// A `gyre dev` process. When this value is dropped, the process is shut down gracefully, so that its nodes
+/// stop too.
 struct DevCluster(Child);
 
 impl Drop for DevCluster {

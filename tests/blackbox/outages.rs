@@ -17,7 +17,7 @@ fn assert_values(client: &mut Client, value: &str) {
 }
 
 #[test]
-fn a_key_written_through_one_node_can_be_read_modified_and_deleted_through_others() {
+fn a_key_written_through_one_node_can_be_read_modified_and_deleted_through_other_nodes() {
     let cluster = Cluster::start(3);
     let mut clients = cluster.clients();
     for writer in 0..3 {
@@ -85,7 +85,7 @@ fn quorum_reads_repair_a_node_that_was_down() {
     let mut client = cluster.client(2);
     assert_values(&mut client, "new");
     assert_eq!(client.run("GET deleted"), Reply::Null);
-    // Read repair has updated the node: it now returns the same values without its peers.
+    // Read repair has updated the node: it still returns the new values after its peers are killed.
     cluster.nodes[0].kill();
     cluster.nodes[1].kill();
     cluster.wait_until_marked_down(&[0, 1]);

@@ -16,7 +16,7 @@ fn command(line: &str) -> Vec<u8> {
 }
 
 #[test]
-fn a_client_may_send_everything_before_it_reads() {
+fn a_client_may_send_a_whole_pipeline_before_it_reads_any_reply() {
     let cluster = Cluster::start(1);
     let mut client = cluster.client(0);
     let value = Reply::Bulk(vec![b'v'; 1_000]);
@@ -56,6 +56,7 @@ fn replies_queued_behind_a_slow_command_use_bounded_memory() {
     let cluster = Cluster::start(1);
     let mut client = cluster.client(0);
     client.run("SET k v");
+    // This `WAIT` asks for more replicas than exist, so it blocks until its timeout of one second.
     client.send_raw(&command("WAIT 7 1000")).unwrap();
     client.send_raw(&command("COMMAND DOCS").repeat(4_000)).unwrap();
     assert_eq!(client.receive().unwrap(), Reply::Integer(1));
@@ -65,11 +66,11 @@ fn replies_queued_behind_a_slow_command_use_bounded_memory() {
         assert!(client.receive().unwrap() == first);
     }
     let peak = cluster.nodes[0].memory_peak();
-    assert!(peak < PEAK_BYTES_MAX, "{peak} bytes");
+    assert!(peak < PEAK_BYTES_MAX, "peak memory use of {peak} bytes");
 }
 
 #[test]
-fn input_from_a_client_that_reads_no_replies_is_limited() {
+fn a_node_accepts_only_a_limited_amount_of_input_from_a_client_that_reads_no_replies() {
     const MIB: usize = 1 << 20;
     let cluster = Cluster::start_with(1, &["--client-query-buffer-limit", "1mb"]);
     let mut other = cluster.client(0);
@@ -88,7 +89,7 @@ fn input_from_a_client_that_reads_no_replies_is_limited() {
     let error = client.send_raw(&set.repeat(1_000)).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::WouldBlock);
     let bytes = input_bytes(&mut other) - before;
-    assert!((MIB..4 * MIB).contains(&bytes), "{bytes}");
+    assert!((MIB..4 * MIB).contains(&bytes), "the node has read {bytes} bytes");
 }
 
 #[test]
@@ -137,6 +138,7 @@ fn pipelined_commands_on_a_key_run_in_order_even_if_the_key_moves_between_databa
 #[test]
 fn the_client_reply_command_suppresses_replies() {
     let cluster = Cluster::start(1);
+    // In `lines`, the character `|` separates the commands of one pipeline.
     for (lines, expected) in [
         ("CLIENT REPLY SKIP|CLIENT REPLY SKIP|ECHO 1|ECHO 2", "$1\r\n2\r\n"),
         ("CLIENT REPLY SKIP|CLIENT REPLY ON|ECHO 1", "+OK\r\n$1\r\n1\r\n"),

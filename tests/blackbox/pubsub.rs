@@ -73,9 +73,10 @@ fn a_message_reaches_subscribers_on_every_node() {
     assert_eq!(publishers[0].run("PUBSUB CHANNELS"), Reply::Array(vec![]));
 }
 
-/// A channel name hashes to a slot like a key, and the replicas of that slot track which nodes have
-/// subscribers. With a replication factor of one, the publisher's node is not the replica of most channels,
-/// so the messages on those channels must pass through another node.
+/// A channel name hashes to a slot, just as a key does. The replicas of that slot are the channel's replicas,
+/// and track which nodes have subscribers to the channel. With a replication factor of one, the publisher's
+/// node is not the replica of most channels, so the messages on those channels must pass through another
+/// node.
 #[test]
 fn messages_from_one_connection_to_one_channel_arrive_in_order_across_nodes() {
     let mut rounds = HashMap::new();
@@ -213,7 +214,7 @@ fn a_channel_works_while_its_only_replica_is_down() {
 
 #[test]
 fn a_frozen_node_does_not_block_publishers() {
-    // A request that waited for the frozen node would take five seconds.
+    // With these timeouts, a single request that waited for the frozen node would take five seconds.
     let cluster = Cluster::start_with(3, &["--stall-timeout-ms", "60000", "--request-timeout-ms", "5000"]);
     let mut clients = cluster.clients();
     assert!(clients.iter_mut().all(|client| update_subscriptions(client, "SUBSCRIBE news", 1) == 1));
@@ -236,7 +237,7 @@ fn a_frozen_node_does_not_block_publishers() {
 }
 
 #[test]
-fn a_resp2_subscriber_may_only_change_its_subscriptions() {
+fn a_subscribed_client_can_run_ordinary_commands_in_resp3_but_not_in_resp2() {
     let cluster = Cluster::start(1);
     let (mut client, mut other) = (cluster.client(0), cluster.client(0));
     // In a single pipeline, each command sees the subscription state left by the previous ones.

@@ -12,7 +12,7 @@ fn repair(cluster: &Cluster, index: usize, arguments: &[&str]) -> Value {
 
 #[test]
 fn a_manual_repair_runs_anti_entropy_and_reports_its_completion() {
-    // Periodic anti-entropy is disabled.
+    // An interval of 0 disables periodic anti-entropy.
     let cluster = Cluster::start_with(3, &["--repair-interval", "0"]);
     let mut client = cluster.client(0);
     assert_eq!(client.run("MSET a 1 b 2 c 3"), Reply::ok());
@@ -33,14 +33,14 @@ fn a_manual_repair_runs_anti_entropy_and_reports_its_completion() {
     assert!(peers.iter().all(|peer| peer["oldest-unverified-seconds"].as_u64() < Some(60)), "{after:#}");
     let completed = |status: &Value| status["completed"].as_u64().unwrap();
     let sessions: u64 = (0..3).map(|index| completed(&repair(&cluster, index, &["status"]))).sum();
-    assert!(sessions >= 3, "each of the three pairs of nodes must complete a session: {sessions}");
+    assert!(sessions >= 3, "three pairs of nodes completed only {sessions} sessions");
 
     // First repair one slot on all of its replicas, which takes one session for each of the three pairs of
     // replicas. Then repair all slots of node 0, which takes one session with each of its two peers.
     repair(&cluster, 0, &["--slot", "77"]);
     repair(&cluster, 0, &[]);
     let sessions_afterward: u64 = (0..3).map(|index| completed(&repair(&cluster, index, &["status"]))).sum();
-    assert!(sessions_afterward >= sessions + 3 + 2, "{sessions_afterward} after {sessions}");
+    assert!(sessions_afterward >= sessions + 3 + 2, "{sessions} rose to {sessions_afterward}");
     let text = String::from_utf8(cluster.nodes[0].run_cli(&["repair", "status"]).stdout).unwrap();
     assert!(text.contains("on request only") && text.contains("16384"), "{text}");
 }

@@ -15,7 +15,7 @@ fn is_cached(client: &mut Client, script: &str) -> bool {
     client.run(&format!("SCRIPT EXISTS {}", sha1hex(script.as_bytes()))).array() == [Reply::Integer(1)]
 }
 
-/// The name of the script that `FUNCTION STATS` shows as running.
+/// The SHA-1 hash of the script that `FUNCTION STATS` shows as running.
 fn running_script(client: &mut Client) -> Option<String> {
     Some(client.run("FUNCTION STATS").field("running_script")?.field("name")?.clone().text())
 }
@@ -60,6 +60,8 @@ fn eval_caches_a_bounded_number_of_scripts_and_only_those_that_compile() {
     }
     assert!(!is_cached(&mut client, "return ("));
     client.call(&[b"SCRIPT", b"LOAD", b"return 'loaded'"]);
+    // A node caches at most 500 scripts from `EVAL`, so it evicts the first ten of these scripts. It does not
+    // evict the script from `SCRIPT LOAD`.
     for number in 0..510 {
         for _ in 0..2 {
             assert_eq!(eval(&mut client, &format!("return {number}"), "k"), Reply::Integer(number));

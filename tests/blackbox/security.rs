@@ -31,8 +31,8 @@ fn commands_require_the_password() {
 /// A non-loopback address of this machine, if it has one.
 fn non_loopback_address() -> Option<std::net::IpAddr> {
     let socket = UdpSocket::bind(("0.0.0.0", 0)).unwrap();
-    // Connecting a UDP socket sends no packet. It only selects the local address from which the destination
-    // would be reached.
+    // Connecting a UDP socket sends no packet. It only selects the local address that packets to the
+    // destination would have as their source.
     socket.connect(("198.51.100.1", 9)).ok()?;
     Some(socket.local_addr().unwrap().ip()).filter(|address| !address.is_loopback())
 }

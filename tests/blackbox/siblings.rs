@@ -15,6 +15,7 @@ fn get(client: &mut Client, key: &str) -> (String, Vec<String>) {
     (context.text(), values.array().into_iter().map(Reply::text).collect())
 }
 
+/// Runs `VC.SET` and returns its reply.
 fn set(client: &mut Client, key: &str, context: &str, value: &str) -> Reply {
     client.call(&[b"VC.SET", key.as_bytes(), context.as_bytes(), value.as_bytes()])
 }
@@ -39,7 +40,7 @@ fn writes_with_a_context_are_rejected_in_transactions_and_scripts() {
 }
 
 #[test]
-fn siblings_coexist_until_a_context_covers_them() {
+fn siblings_coexist_until_a_write_has_a_context_that_covers_them() {
     let cluster = Cluster::start(3);
     let mut clients = cluster.clients();
     assert_eq!(get(&mut clients[0], "k"), (String::new(), vec![]));
@@ -164,7 +165,7 @@ fn plain_commands_read_the_newest_sibling_and_replace_all_siblings() {
 }
 
 #[test]
-fn a_plain_value_becomes_a_sibling_unless_the_context_covers_it() {
+fn vc_set_keeps_a_plain_value_as_a_sibling_unless_the_context_covers_that_value() {
     let cluster = Cluster::start(3);
     let mut clients = cluster.clients();
     clients[0].run("SET k plain");
@@ -185,7 +186,7 @@ fn a_plain_value_becomes_a_sibling_unless_the_context_covers_it() {
 }
 
 #[test]
-fn vc_get_replies_alike_in_resp2_and_resp3_and_the_command_table_lists_the_vc_commands() {
+fn vc_get_has_the_same_reply_in_resp2_and_resp3_and_the_command_table_lists_the_vc_commands() {
     let cluster = Cluster::start(1);
     let client = &mut cluster.client(0);
     set(client, "k", "", "v");

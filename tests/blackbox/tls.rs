@@ -24,7 +24,7 @@ struct TlsNode {
 }
 
 impl TlsNode {
-    /// Starts a node with the TLS flags plus `flags`.
+    /// Starts a node that serves TLS with a newly issued certificate. `flags` are additional server flags.
     fn start(flags: &[&str]) -> TlsNode {
         let dir = tempfile::tempdir().unwrap();
         let authority = CertificateAuthority::new(dir.path().join("ca"));
@@ -103,7 +103,7 @@ fn large_values_and_pipelines_work_over_tls() {
     // sending all requests.
     let response = connect().request_until_close(&format!("{}QUIT\r\n", "GET long\r\n".repeat(5))).unwrap();
     let reply = format!("${}\r\n{value}\r\n", value.len());
-    assert!(response == format!("{}+OK\r\n", reply.repeat(5)), "{} bytes", response.len());
+    assert!(response == format!("{}+OK\r\n", reply.repeat(5)), "wrong response of {} bytes", response.len());
 }
 
 #[test]
@@ -165,7 +165,8 @@ fn peer_links_require_a_certificate_from_the_ca() {
     let seeds = seeds(&nodes);
     let flags = ["--seeds", &seeds, "--tls-cluster", "yes"];
     for (index, node) in nodes.iter_mut().enumerate() {
-        // Plaintext clients are served alongside TLS clients.
+        // Each node gets a TLS port in addition to its plaintext port. The clients of this test use the
+        // plaintext port.
         let (node_identity, tls_port) = (authority.issue(&format!("node{index}")), ports::free().to_string());
         let certificates = authority.flags(&node_identity);
         let certificates: Vec<&str> = certificates.iter().map(String::as_str).collect();

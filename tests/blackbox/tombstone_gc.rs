@@ -43,7 +43,7 @@ fn purged_key_count(cluster: &Cluster, index: usize) -> u64 {
     status(cluster, index)["purged-keys"].as_u64().unwrap()
 }
 
-/// Waits until each of `nodes` has purged `keys` keys since it started.
+/// Waits until each of `nodes` has purged exactly `expected_count` keys since it started.
 fn wait_until_purged(cluster: &Cluster, nodes: &[usize], keys: u64) {
     let deadline = Instant::now() + PURGE_TIMEOUT;
     for &index in nodes {
@@ -82,7 +82,8 @@ fn delete_all(client: &mut Client, key_numbers: std::ops::Range<usize>) {
     assert!(client.pipeline(&lines).iter().all(|reply| *reply == Reply::Integer(1)));
 }
 
-/// Asserts that the keys with these numbers do not exist, by reading them through every node at level ONE.
+/// Asserts that the keys `d:<number>` in `key_numbers` do not exist, by reading them through every node at
+/// level ONE.
 fn assert_absent(cluster: &Cluster, key_numbers: std::ops::Range<usize>) {
     for mut client in cluster.clients() {
         client.run("CONSISTENCY READ ONE");
@@ -203,7 +204,7 @@ fn a_node_down_for_longer_than_the_grace_period_expires_and_rejoins_empty() {
     assert!(status(&cluster, 2)["incarnation"].as_u64().unwrap() > incarnation + 1);
     // Anti-entropy restores the live keys.
     let mut restarted = cluster.client(2);
-    eventually("all three replicas have a live key", || {
+    eventually("all three replicas have the key d:399", || {
         match replicas_in_state(&mut restarted, "d:399", "live") {
             3 => Ok(()),
             live => Err(live),
@@ -237,7 +238,8 @@ fn a_cluster_shut_down_for_longer_than_the_grace_period_keeps_its_data() {
     std::thread::sleep(GRACE * 2);
     cluster.nodes[0].restart();
     cluster.nodes[1].restart();
-    // The last node starts only slightly later than the others.
+    // The last node starts later than the others, but by less than the grace period, so it must not become an
+    // expired member.
     std::thread::sleep(GRACE / 2);
     cluster.nodes[2].restart();
     cluster.wait_until_ready();

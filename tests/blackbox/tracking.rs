@@ -20,15 +20,15 @@ impl TrackingClient {
         TrackingClient(client)
     }
 
-    /// Runs `line`. Returns its reply, and the keys of all invalidations that arrive before the reply to a
-    /// `PING` that is sent directly after `line`.
+    /// Sends `line`, followed by a `PING` that serves as an end marker. Returns the reply to `line`, and the
+    /// keys of all invalidations that arrive before the reply to the `PING`.
     fn run(&mut self, line: &str) -> (Reply, Vec<String>) {
-        self.0.send_raw(format!("{line}\r\nPING over\r\n").as_bytes()).unwrap();
+        self.0.send_raw(format!("{line}\r\nPING end\r\n").as_bytes()).unwrap();
         let (mut reply, mut invalidated) = (None, Vec::new());
         loop {
             match self.0.receive().unwrap() {
                 Reply::Push(items) => invalidated.extend(keys(items)),
-                other if other == Reply::bulk("over") => return (reply.unwrap(), invalidated),
+                other if other == Reply::bulk("end") => return (reply.unwrap(), invalidated),
                 other => reply = Some(other),
             }
         }
@@ -54,7 +54,7 @@ fn keys(items: Vec<Reply>) -> Vec<String> {
 }
 
 #[test]
-fn a_write_through_any_node_sends_one_invalidation() {
+fn a_write_through_any_node_invalidates_a_tracked_key_once() {
     let cluster = Cluster::start(3);
     let (mut reader, mut clients) = (TrackingClient::connect(&cluster, 0, ""), cluster.clients());
     clients[1].run("MSET a 1 b 1 c 1 n 1");
@@ -86,7 +86,7 @@ fn a_write_through_any_node_sends_one_invalidation() {
 /// write through one connection, and then immediately check through another connection whether a cache entry
 /// is still valid.
 #[test]
-fn a_write_through_the_same_node_as_the_reader_sends_its_invalidation_before_its_reply() {
+fn an_invalidation_is_sent_before_the_write_is_acknowledged_if_reader_and_writer_use_the_same_node() {
     let cluster = Cluster::start(3);
     let mut readers: Vec<TrackingClient> = (0..8).map(|_| TrackingClient::connect(&cluster, 0, "")).collect();
     let mut writers: Vec<Client> = (0..4).map(|_| cluster.client(0)).collect();
@@ -231,8 +231,8 @@ fn invalidations_can_be_redirected_to_another_connection() {
     assert_eq!(reader.run("CLIENT GETREDIR"), Reply::Integer(id));
     let message =
         |names: Reply| Reply::Array(vec![Reply::bulk("message"), Reply::bulk("__redis__:invalidate"), names]);
-    // On a busy machine, the node may occasionally invalidate all keys as a precaution. Skip such
-    // invalidations.
+    // If a peer is slow to report its writes, as may happen on a busy machine, the reader's node invalidates
+    // all keys as a precaution. Skip such invalidations.
     let mut expect_invalidation = |names: Reply| {
         let mut received = subscriber.receive().unwrap();
         while received != message(names.clone()) {

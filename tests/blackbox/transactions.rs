@@ -235,9 +235,9 @@ fn a_loaded_script_runs_on_every_node_and_can_be_killed_from_any_node() {
     assert_eq!(clients[2].run("GET x"), Reply::Null, "the killed script's write must be discarded");
 }
 
-/// Regression test: after a blocked client has been served, the next client in the queue is woken. If pushes
-/// to both of its keys had woken the first client, the next two clients used to be woken at once. In about
-/// one in 200 rounds, the client that had blocked last was then served out of turn.
+/// Regression test. Once a blocked client has been served, the next client in the queue is woken. If the
+/// first client was blocked on two keys and both keys received a push, a bug woke the next two clients at
+/// once. In about one of 200 rounds, the third client was then served before the second.
 #[test]
 #[ignore = "sensitive to timing on a busy machine; run by `make nightly`"]
 fn clients_blocked_on_two_keys_are_served_in_fifo_order() {
@@ -252,9 +252,9 @@ fn clients_blocked_on_two_keys_are_served_in_fifo_order() {
             let blocked = format!("blocked_clients:{count}\r");
             assert!((0..100_000).any(|_| producer.run("INFO clients").text().contains(&blocked)));
         }
-        // Blocked clients wait in a queue on the key's primary. The `RPUSHX` pushes nothing, because the list
-        // does not exist, but it reaches the primary after the clients' requests to join that queue. So its
-        // reply shows that all three clients are queued.
+        // Blocked clients wait in a queue on the key's primary. The `RPUSHX` is only a barrier: it pushes
+        // nothing, because the list does not exist. It reaches the primary after the clients' requests to
+        // join the queue, so once it has returned, all three clients are queued.
         assert_eq!(producer.run(&format!("RPUSHX {one} 0")), Reply::Integer(0));
         for command in ["MULTI", &format!("RPUSH {one} 1 2"), &format!("RPUSH {other} 3"), "EXEC"] {
             producer.run(command);
@@ -264,7 +264,7 @@ fn clients_blocked_on_two_keys_are_served_in_fifo_order() {
         out_of_order += usize::from(waiters.each_mut().map(|waiter| waiter.receive().unwrap()) != popped);
     }
     // Besides waiting to be woken, each blocked client retries its command once a second. On a busy machine,
-    // such a retry may coincide with the push and take an element out of turn.
+    // such a retry may coincide with the push and take an element ahead of a client that has waited longer.
     assert!(out_of_order <= 1, "in {out_of_order} of {rounds} rounds a client was served out of order");
 }
 
@@ -287,7 +287,7 @@ fn a_disconnected_blocked_client_pops_nothing_and_its_pipeline_is_dropped() {
 }
 
 #[test]
-fn a_push_followed_by_a_pop_counts_as_a_change_for_watch() {
+fn watch_detects_a_push_even_if_the_element_is_popped_again() {
     let cluster = Cluster::start(3);
     let (mut watcher, mut other) = (cluster.client(0), cluster.client(1));
     other.run("RPUSH old first");
@@ -335,10 +335,10 @@ fn hello_and_select_pipelined_after_a_transaction_take_effect_only_after_it() {
 }
 
 /// Node 2 misses writes to 300 keys. It is a replica of all these keys, and the primary of some. A replica
-/// that is stale for one of a transaction's keys rejects the transaction. Retrying with quorum reads might
-/// never help, because read repair updates only the replicas that a read queries. The transactions must
-/// nevertheless succeed, without waiting for anti-entropy, which is disabled, or for hinted handoff, which is
-/// slowed down.
+/// rejects a transaction if it has stale data for one of the transaction's keys. A retry with quorum reads
+/// might never update node 2, because read repair updates only the replicas that a read queries. The
+/// transactions on these keys must nevertheless succeed. They cannot rely on anti-entropy, which the test
+/// disables, or on hinted handoff, which the test slows down.
 #[test]
 fn a_transaction_repairs_a_primary_that_has_missed_a_write() {
     let mut cluster = Cluster::start_with(3, &["--repair-interval", "0", "--hint-replay-rate", "1"]);
@@ -351,7 +351,7 @@ fn a_transaction_repairs_a_primary_that_has_missed_a_write() {
     let mut clients = cluster.clients();
     for (first, index) in (0..300).step_by(15).zip((0..3).cycle()) {
         let pairs: String = (first..first + 15).map(|key| format!(" key:{key} 1")).collect();
-        assert_eq!(clients[index].run(&format!("MSET{pairs}")), Reply::ok(), "{first}");
+        assert_eq!(clients[index].run(&format!("MSET{pairs}")), Reply::ok(), "first key: {first}");
     }
 }
 

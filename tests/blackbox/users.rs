@@ -37,8 +37,8 @@ fn acl_rules_apply_to_transactions_and_scripts_whichever_node_runs_them() {
     let cluster = Cluster::start(3);
     let mut admin = cluster.client(0);
     admin.run("ACL SETUSER app on >p ~app:* +@all");
-    // A script runs on the primary of its first key. Using twelve keys makes the scripts run on different
-    // nodes.
+    // A script runs on the primary of its first key. The test uses twelve different keys, so that the scripts
+    // run on different nodes.
     for key in 0..12 {
         for client in &mut logged_in(&cluster, "p") {
             let script = format!("return redis.call('SET', KEYS[1], 'v') and redis.call('GET', 'x{key}')");
@@ -138,7 +138,7 @@ fn a_blocked_command_is_authorized_again_when_it_wakes() {
 }
 
 #[test]
-fn revoked_permissions_apply_to_running_scripts_and_monitors() {
+fn revoking_permissions_stops_running_scripts_and_disconnects_monitors() {
     let cluster = Cluster::start(1);
     let mut admin = cluster.client(0);
     admin.run("ACL SETUSER app on >p ~* &* +@all");
@@ -151,7 +151,7 @@ fn revoked_permissions_apply_to_running_scripts_and_monitors() {
     eventually_equals("the script is running", &false, || is_idle(&mut admin));
     assert_eq!(admin.run("ACL SETUSER app resetkeys -monitor"), Reply::ok());
     assert!(script_client.receive().unwrap().error().starts_with("ERR ACL failure in script"));
-    assert!(monitor.read_until_close().is_ok(), "the connection is closed");
+    assert!(monitor.read_until_close().is_ok(), "the server must close the MONITOR connection");
 }
 
 #[test]
@@ -164,7 +164,7 @@ fn auth_in_a_transaction_applies_to_the_commands_after_it() {
 }
 
 #[test]
-fn broadcast_tracking_names_only_keys_that_the_user_may_read() {
+fn broadcast_tracking_sends_invalidations_only_for_keys_that_the_user_may_read() {
     let cluster = Cluster::start(1);
     let mut admin = cluster.client(0);
     admin.run("ACL SETUSER app on >p ~app:* %W~inbox +get +client +select|1");

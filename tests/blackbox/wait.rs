@@ -50,8 +50,8 @@ fn replica_nodes(cluster: &Cluster, client: &mut Client, key: &str) -> Vec<usize
     replicas.iter().map(index).collect()
 }
 
-/// Finds a hash tag whose keys are stored on suitable nodes. `predicate` receives the result of
-/// [`replica_nodes`] for a candidate tag, and returns whether those nodes are suitable.
+/// Finds a hash tag whose replicas satisfy `predicate`. The predicate receives the indices of the replicas,
+/// as returned by [`replica_nodes`].
 fn tag_with(cluster: &Cluster, predicate: impl Fn(&[usize]) -> bool) -> String {
     let mut client = cluster.client(0);
     (0..)
@@ -64,8 +64,9 @@ fn tag_with(cluster: &Cluster, predicate: impl Fn(&[usize]) -> bool) -> String {
 /// connection to the node, a key with the hash tag `tag`, and the entry's requests.
 fn cases(cluster: &Cluster, nodes: &[usize], tag: &str) -> Vec<(Client, String, &'static [&'static str])> {
     let mut setup = cluster.client(0);
-    // The cluster stores a script when `EVAL` first runs it. Store the script of `WRITES`, and the `@:full`
-    // lists, on all replicas before the test freezes or kills a node.
+    // The first `EVAL` of a script also stores the script in the cluster. Run the script from `WRITES` and
+    // fill the `@:full` lists now, at level ALL, so that all replicas have the script and the lists before
+    // the test freezes or kills a node.
     setup.run("CONSISTENCY ALL");
     write(&mut setup, &["EVAL redis.call('set',KEYS[1],1) 1 @"], tag);
     let mut cases = Vec::new();
@@ -82,8 +83,8 @@ fn cases(cluster: &Cluster, nodes: &[usize], tag: &str) -> Vec<(Client, String, 
 #[test]
 fn wait_counts_a_frozen_replica_only_after_it_has_resumed() {
     let cluster = Cluster::start_with(3, &["--request-timeout-ms", "60000", "--stall-timeout-ms", "50000"]);
-    // `primary` is the primary of the keys, and `other` forwards commands to it. Each of the three nodes
-    // takes the role of `frozen` once.
+    // `primary` is the primary of the keys, `forwarder` is a replica that forwards commands to the primary,
+    // and `frozen` is the replica that is stopped with SIGSTOP. Each node takes each role once.
     for (primary, other, frozen) in [(0, 1, 2), (1, 2, 0), (2, 0, 1)] {
         let tag = tag_with(&cluster, |replica_nodes| replica_nodes[0] == primary);
         let mut cases = cases(&cluster, &[primary, other], &tag);

@@ -46,7 +46,7 @@ fn scan_on_any_node_returns_every_key_once_even_while_a_node_is_down() {
 }
 
 #[test]
-fn scan_skips_deleted_expired_and_flushed_keys_in_one_call_even_after_a_restart() {
+fn a_single_scan_call_skips_all_deleted_expired_and_flushed_keys_even_after_a_restart() {
     let mut cluster = Cluster::start(3);
     let empty = Reply::Array(vec![Reply::bulk("0"), Reply::Array(Vec::new())]);
     let check = |cluster: &Cluster, cause: &str| {
@@ -57,10 +57,10 @@ fn scan_skips_deleted_expired_and_flushed_keys_in_one_call_even_after_a_restart(
         }
     };
     for (cause, options) in [("FLUSHALL", ""), ("expiry", "PX 300"), ("DEL", "")] {
-        let writes: Vec<String> = (0..KEYS).map(|key| format!("SET gone:{key} v {options}")).collect();
+        let writes: Vec<String> = (0..KEYS).map(|key| format!("SET removed:{key} v {options}")).collect();
         assert!(cluster.client(0).pipeline(&writes).iter().all(|reply| *reply == Reply::ok()));
         let deletions: Vec<String> = match cause {
-            "DEL" => (0..KEYS).map(|key| format!("DEL gone:{key}")).collect(),
+            "DEL" => (0..KEYS).map(|key| format!("DEL removed:{key}")).collect(),
             "FLUSHALL" => vec![cause.into()],
             _ => Vec::new(),
         };
@@ -99,14 +99,14 @@ fn info_reports_keys_per_database_and_keyspace_hits() {
 fn scan_returns_all_unchanged_keys_while_other_keys_are_added_and_deleted() {
     let cluster = Cluster::start(3);
     let (mut scanner, mut writer) = (cluster.client(0), cluster.client(1));
-    let lines: Vec<String> = (0..300).map(|key| format!("SET stays:{key} v")).collect();
+    let lines: Vec<String> = (0..300).map(|key| format!("SET stable:{key} v")).collect();
     writer.pipeline(&lines);
     let mut seen = BTreeSet::new();
     let mut cursor = "0".to_string();
     for round in 0..1000 {
-        writer.run(&format!("SET comes:{round} v"));
-        writer.run(&format!("DEL comes:{}", round / 2));
-        let mut page = scanner.run(&format!("SCAN {cursor} COUNT 10 MATCH stays:*")).array();
+        writer.run(&format!("SET churn:{round} v"));
+        writer.run(&format!("DEL churn:{}", round / 2));
+        let mut page = scanner.run(&format!("SCAN {cursor} COUNT 10 MATCH stable:*")).array();
         seen.extend(page.pop().unwrap().array().into_iter().map(Reply::text));
         cursor = page.pop().unwrap().text();
         if cursor == "0" {

@@ -32,7 +32,7 @@ fn sst_files(dir: &Path) -> impl Iterator<Item = PathBuf> {
     files.filter(|path| path.extension().is_some_and(|extension| extension == "sst"))
 }
 
-/// The largest SST file in a data directory.
+/// The largest SST file in the store directory `dir`.
 fn largest_sst_file(dir: &Path) -> PathBuf {
     sst_files(dir).max_by_key(|sst_file| sst_file.metadata().unwrap().len()).unwrap()
 }
@@ -79,7 +79,7 @@ fn flipped_bits_are_repaired_from_other_replicas_while_the_node_runs() {
     for level in ["QUORUM", "ONE"] {
         assert_eq!(reader.run(&format!("CONSISTENCY {level}")), Reply::ok());
         for n in 0..KEYS {
-            assert_eq!(reader.run(&format!("GET {}", key(n))), Reply::bulk(&value(n)), "{level} {n}");
+            assert_eq!(reader.run(&format!("GET {}", key(n))), Reply::bulk(&value(n)), "{level}, key {n}");
         }
     }
     cluster.nodes[2].wait_for_log("the corrupted files were replaced");
@@ -132,7 +132,7 @@ fn a_single_node_salvages_readable_rows_and_logs_the_data_loss() {
             }
         }
     }
-    assert!((KEYS * 9 / 10..KEYS).contains(&remaining), "{remaining}");
+    assert!((KEYS * 9 / 10..KEYS).contains(&remaining), "{remaining} keys survived");
     write_all_keys(&mut client);
     assert_eq!(client.run("DBSIZE"), Reply::Integer(i64::try_from(KEYS).unwrap()));
 }

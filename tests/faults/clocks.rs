@@ -68,7 +68,7 @@ impl FakeClock {
         self.file.write_all_at(&ahead_ms.to_ne_bytes(), 0).unwrap();
     }
 
-    /// Makes `node` use this clock.
+    /// Makes `node` use this clock from its next start on.
     pub(crate) fn install_in(&self, node: &mut Node) {
         node.set_environment("LD_PRELOAD", self.library.to_str().unwrap());
         node.set_environment("FAKE_CLOCK", self.path.to_str().unwrap());
@@ -157,8 +157,8 @@ fn a_wrong_clock_is_reported_by_the_node_and_its_peers_and_does_not_make_keys_ex
     }
 }
 
-/// A node without peers trusts its own clock, but never gives a write a lower version than that of a write
-/// that it has already acknowledged.
+/// A node without peers trusts its own clock. Even so, a new write must get a higher version than every write
+/// that the node has already acknowledged.
 #[test]
 fn a_single_node_keeps_versions_monotonic_when_its_clock_is_set_back_during_a_restart() {
     let dir = tempfile::tempdir().unwrap();
@@ -192,7 +192,7 @@ fn the_idle_timeout_is_unaffected_by_clock_jumps() {
         clock.set_offset_seconds(ahead_seconds);
         assert_eq!(client.read_until_close().unwrap(), b"");
         let idle = started.elapsed();
-        assert!((TIMEOUT..2 * TIMEOUT).contains(&idle), "closed after {idle:?}, {ahead_seconds} s ahead");
+        assert!((TIMEOUT..2 * TIMEOUT).contains(&idle), "closed after {idle:?}, offset {ahead_seconds} s");
     }
 }
 

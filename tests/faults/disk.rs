@@ -14,9 +14,9 @@ use crate::support::{Client, Cluster, Node, Reply, eventually, eventually_equals
 /// The start of the error with which a node rejects a write because its disk is full.
 const MISCONF: &str = "MISCONF the disk is full";
 const VALUE_BYTES: usize = 100_000;
-/// The flags of a node with a small disk. They make RocksDB's memtables small, and thus also the SST files to
-/// which the memtables are flushed. Compacting a few such files then needs less space than `disk-reserve`,
-/// the free space below which a node rejects writes.
+/// The flags of a node with a small disk. A node rejects writes once less than `disk-reserve` is free, and
+/// compaction must still fit into that reserve. The flags therefore select small memtables, which RocksDB
+/// flushes to small SST files.
 const FLAGS: [&str; 4] = ["--memtable-size", "4mb", "--disk-reserve", "40mb"];
 
 /// A dedicated file system for one node's store.
@@ -41,8 +41,8 @@ impl SmallDisk {
         assert!(mount(&["-o", &format!("remount,size={mebibytes}m")], &self.0));
     }
 
-    /// Fills the disk until at most `mebibytes` MiB are free. Returns the path of the filler file, whose name
-    /// includes `number`.
+    /// Writes a filler file until at most `free_mebibytes` MiB of the disk are free, and returns the file's
+    /// path. `file_number` makes the file's name unique.
     fn fill(&self, mebibytes: u64, number: usize) -> PathBuf {
         let path = self.0.join(format!("filler{number}"));
         let mut file = File::create(&path).unwrap();
@@ -130,7 +130,7 @@ fn assert_values(client: &mut Client, numbers: impl Iterator<Item = usize>) {
 fn a_node_with_a_full_disk_serves_reads_but_rejects_writes_until_space_is_freed() {
     let Some((_dir, mut node, disk, mut client)) = start_on_small_disk(100) else { return };
     let first_rejected = write_until_full(&mut client, 0);
-    assert!(first_rejected > 200, "{first_rejected}");
+    assert!(first_rejected > 200, "the disk was full after only {first_rejected} keys");
     assert_values(&mut client, 0..first_rejected);
     // The node now starts a compaction, which frees some space. Keep filling the freed space with filler
     // files, until more than 100 writes in a row have been rejected.
@@ -197,8 +197,8 @@ fn deleting_keys_frees_disk_space() {
 #[test]
 fn writes_succeed_on_the_other_replicas_while_one_node_has_a_full_disk() {
     let disk = RefCell::new(None);
-    // A hint is delivered only once the request timeout has passed for all requests that were in flight when
-    // the hint was created. A short request timeout therefore keeps the test fast.
+    // A hint is delivered only once all requests that were in flight at its creation must have finished or
+    // timed out. A short request timeout therefore keeps the test fast.
     let flags = [&FLAGS[..], &["--request-timeout-ms", "5000"]].concat();
     let mut cluster = Cluster::start_with_builder(3, &flags, |index, dir, name| {
         let node = Node::new(dir, name);

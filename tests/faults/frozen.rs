@@ -42,7 +42,7 @@ fn a_frozen_node_delays_clients_of_other_nodes_by_at_most_about_a_second() {
 /// The node freezes while no client sends any request. Its peers must nevertheless detect the freeze, so that
 /// even the first command that a client sends afterward succeeds.
 #[test]
-fn a_node_that_froze_while_idle_causes_no_failed_command() {
+fn no_command_fails_after_a_node_has_frozen_in_an_idle_cluster() {
     let cluster = Cluster::start_with(3, PRODUCTION_TIMEOUTS);
     cluster.nodes[1].freeze();
     thread::sleep(DETECTION_TIME_MAX);

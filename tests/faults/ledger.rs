@@ -37,6 +37,7 @@ impl Register {
 /// A key that clients increment by one.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Counter {
+    /// The number of increments that were acknowledged.
     pub(crate) acknowledged: u64,
     /// The number of increments that were acknowledged or have an unknown outcome.
     pub(crate) attempted: u64,
@@ -61,7 +62,7 @@ pub(crate) fn all_counters(groups: &[GroupLedger]) -> BTreeMap<String, Counter> 
 /// Counts of failed attempts, by cause.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Failures {
-    /// `-UNAVAILABLE`: rejected before anything was sent.
+    /// `-UNAVAILABLE`: the coordinator rejected the request without contacting any replica.
     pub(crate) unavailable: u64,
     /// `-TIMEOUT`: the outcome is unknown.
     pub(crate) timeout: u64,
@@ -79,8 +80,8 @@ pub(crate) struct Ledger {
     pub(crate) failures: Failures,
     /// The number of operations that the client gave up on, because every attempt failed, on every node.
     pub(crate) abandoned: u64,
-    /// The number of reads that returned a lower number than the same client had already written
-    /// successfully.
+    /// The number of reads that returned an older value than the client's own last acknowledged write to that
+    /// key.
     pub(crate) stale_reads: u64,
     /// Descriptions of the replies that were invalid for their command, and that no fault can explain.
     pub(crate) unexpected_replies: Vec<String>,
@@ -88,7 +89,7 @@ pub(crate) struct Ledger {
     pub(crate) succeeded_at: Vec<Instant>,
     /// The highest latency of an operation, including retries on other nodes.
     pub(crate) latency_max: Duration,
-    /// The longest time that a node took to reply, with a result or an error.
+    /// The highest latency of a single attempt, whether it succeeded or failed.
     pub(crate) longest_attempt: Duration,
     /// The time of each failed attempt.
     pub(crate) failed_at: Vec<Instant>,

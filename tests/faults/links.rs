@@ -10,8 +10,8 @@ use crate::processes::{PRODUCTION_TIMEOUTS, groups_at_one_and_quorum};
 use crate::report::verify_and_report;
 use crate::switch::LinkCondition;
 
-/// `SHORT_PARTITION` is shorter, and `LONG_PARTITION` is longer, than the timeout after which a node closes a
-/// connection on which nothing arrives.
+/// A node closes a connection to a peer if it receives nothing for some time. `SHORT_PARTITION` is shorter
+/// than that timeout, and `LONG_PARTITION` is longer.
 const SHORT_PARTITION: Duration = Duration::from_secs(5);
 const LONG_PARTITION: Duration = Duration::from_secs(15);
 /// The number of operations that each group of clients completes between two steps of a scenario.
@@ -59,7 +59,8 @@ fn dropping_outbound_packets_of_a_node_loses_no_acknowledged_write() {
     });
 }
 
-/// Applies `condition` between all nodes until every group of clients has completed `operations` operations.
+/// Runs three nodes under load, and applies `condition` to all links between them until every group of
+/// clients has completed `operation_count` operations.
 fn run_degraded(scenario: &str, condition: LinkCondition, operations: u64) {
     let Some(network) = Network::start(3) else { return };
     let mut cluster = network.cluster(PRODUCTION_TIMEOUTS);

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use crate::ledger::{Counter, GroupLedger, Ledger, Register};
 use crate::support::{Client, Reply, eventually};
 
-/// The client's timeout for a connection or a reply. It is longer than the time that servers allow for a
-/// request.
+/// The client's timeout for a connection or a reply. It is well above the stall timeout, so a node normally
+/// replies in time even if one of its peers is unresponsive.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// How long a client retries one operation before it gives up.
 const OPERATION_TIME_MAX: Duration = Duration::from_secs(10);
@@ -43,9 +43,9 @@ impl Level {
     }
 }
 
-/// A client's workload. Increments are forwarded to the key's primary, so faults do not affect them in the
-/// same way as plain reads and writes. Each workload has its own clients, so that an increment that is
-/// blocked does not make reads and writes appear unavailable too.
+/// A client's workload. Increments are forwarded to the key's primary, so a fault can block them while plain
+/// reads and writes still succeed. Each workload therefore has its own clients: a client that waits for a
+/// blocked increment sends no reads or writes, which would make those appear unavailable too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LoadKind {
     /// SET and GET.
@@ -75,7 +75,7 @@ pub(crate) struct ClientGroup {
     pub(crate) side: &'static str,
     pub(crate) level: Level,
     pub(crate) kind: LoadKind,
-    /// The nodes that the clients use. Each client starts at a different one.
+    /// The nodes that the clients use. Their first connections are spread round-robin over these nodes.
     pub(crate) nodes: Vec<SocketAddr>,
     pub(crate) clients: usize,
 }
@@ -168,13 +168,14 @@ pub(crate) fn run(groups: &[ClientGroup], inject_faults: impl FnOnce(&Progress))
 
 /// How one attempt ended.
 enum Attempt {
+    /// The node replied with something other than `-UNAVAILABLE` or `-TIMEOUT`.
     Done(Reply),
     /// The coordinator replied `-UNAVAILABLE`, which means that it sent nothing to any replica.
     Rejected,
     /// The coordinator timed out. The write may have taken effect, but its version was assigned before the
     /// timeout, so it cannot supersede a later write.
     TimedOut,
-    /// The connection failed or no reply arrived. If the request was `sent`, its outcome is unknown, and a
+    /// The connection failed or no reply arrived. If the request was sent, its outcome is unknown, and a
     /// frozen node may still execute it.
     NoReply {
         sent: bool,
@@ -283,7 +284,7 @@ impl<'a> LoadClient<'a> {
     }
 
     fn run_rmw(&mut self, step: usize) {
-        let key = format!("{}:{}:changed:{}", self.group.name(), self.client_index, step / 3 % COUNTERS);
+        let key = format!("{}:{}:rmw:{}", self.group.name(), self.client_index, step / 3 % COUNTERS);
         let line = match step % 3 {
             0 => format!("SET {key} v NX"),
             1 => format!("APPEND {key} w"),
@@ -310,8 +311,8 @@ impl<'a> LoadClient<'a> {
     }
 
     /// Retries `line` on successive nodes until it succeeds or [`OPERATION_TIME_MAX`] elapses. Returns
-    /// whether it succeeded. `on_attempt` is called after every attempt, and must return whether the reply is
-    /// valid for the command.
+    /// whether the command succeeded. `on_attempt` is called after every attempt, and must return whether the
+    /// reply is valid for the command.
     fn run_with_retries(
         &mut self,
         line: &str,

@@ -2,8 +2,9 @@
 //! network fails.
 //!
 //! Each scenario runs clients against the cluster ([`load`]), injects its faults, waits for the cluster to
-//! recover, and then checks that every replica has every acknowledged write ([`verify`]). A table on standard
-//! error reports the acknowledged operations, the failures by cause, and the periods of unavailability.
+//! recover, and then checks that every replica has every acknowledged write ([`verify`]). Finally, it prints
+//! a table to standard error that lists the acknowledged operations, the failures by cause, and the periods
+//! of unavailability.
 //!
 //! The scenarios in [`history`] instead record every operation, and check the history for isolation
 //! anomalies.

@@ -31,8 +31,8 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// Creates a network for `nodes` nodes. Prints a warning and returns `None` if the system does not allow
-    /// the namespaces or their devices to be created.
+    /// Creates a network for `node_count` nodes. Prints a warning and returns `None` if the system does not
+    /// allow the namespaces or their devices to be created.
     pub(crate) fn start(nodes: usize) -> Option<Network> {
         remove_leftovers();
         match Network::try_start(nodes) {
@@ -106,7 +106,7 @@ impl Network {
         }
     }
 
-    /// Drops all packets between the nodes in `one` and the nodes in `other`.
+    /// Drops all packets, in both directions, between the nodes in `side_a` and the nodes in `side_b`.
     pub(crate) fn cut(&self, one: &[usize], other: &[usize]) {
         self.cut_one_way(one, other);
         self.cut_one_way(other, one);
@@ -131,8 +131,8 @@ impl Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
-        // The nodes have already stopped. Delete the devices before stopping the switch, so that the reads in
-        // which the switch's threads are blocked fail immediately, and the threads can exit.
+        // The nodes have already stopped. The switch's threads are blocked in reads from the devices. Delete
+        // the devices before stopping the switch, so that those reads fail and the threads can exit.
         for name in &self.namespaces {
             log_cleanup_error(&ip(&["-n", name, "link", "delete", name]));
             log_cleanup_error(&ip(&["netns", "delete", name]));
@@ -187,7 +187,7 @@ fn log_cleanup_error(result: &Result<String, String>) {
     }
 }
 
-/// Removes the namespaces that were left behind by test processes that were killed.
+/// Removes the namespaces that killed test processes have left behind.
 fn remove_leftovers() {
     let Ok(list) = ip(&["netns", "list"]) else { return };
     let names = list.lines().filter_map(|line| line.split_whitespace().next());

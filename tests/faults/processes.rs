@@ -25,7 +25,8 @@ pub(crate) fn groups_at_one_and_quorum(cluster: &Cluster) -> Vec<ClientGroup> {
     ClientGroup::for_levels(&[Level::One, Level::StrictQuorum], &addresses(cluster))
 }
 
-/// Kills and restarts one node in each of `rounds` rounds, while clients are running. The nodes take turns.
+/// Kills and restarts one node in each of `rounds` rounds, while clients are running. The node to kill is
+/// chosen round-robin.
 fn kill_in_a_loop(rounds: usize) {
     let mut cluster = Cluster::start_with(3, PRODUCTION_TIMEOUTS);
     let groups = load::run(&groups_at_one_and_quorum(&cluster), |progress| {

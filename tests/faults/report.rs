@@ -10,9 +10,8 @@ use crate::load::Level;
 use crate::support::{Cluster, eventually_equals};
 use crate::verify::{Verdict, pending_hints, verify};
 
-/// The header of the result table. A client makes several attempts at an operation if necessary, and the
-/// three columns of errors count the attempts that failed. For the columns about keys and lost writes, see
-/// [`Verdict`].
+/// The header of the result table. A client retries an operation that fails, and the three error columns
+/// count every failed attempt. For the columns about keys and lost writes, see [`Verdict`].
 const HEADER: &str = "\
 | scenario | level | commands | acknowledged operations | UNAVAILABLE errors | TIMEOUT errors | \
 connection errors | operations that failed every retry | keys verified | keys whose replicas differed | \
@@ -48,8 +47,8 @@ impl Report {
         }
     }
 
-    /// Asserts that hinted handoff alone had brought every replica up to date, before the verification read
-    /// any key and thus triggered read repair.
+    /// Asserts that hinted handoff alone had brought every replica up to date, before the reads of the
+    /// verification could trigger read repair.
     pub(crate) fn assert_no_stale_replicas(&self) {
         for (group, verdict) in &self.groups {
             assert_eq!(verdict.diverged, 0, "{}: hints left some replicas stale", group.group.name());
@@ -76,7 +75,7 @@ pub(crate) fn verify_and_report(scenario: &str, cluster: &mut Cluster, groups: V
     let _ = writeln!(io::stderr(), "\n{HEADER}\n{}\n", rows.join("\n"));
     for (group, verdict) in &groups {
         let (name, ledger) = (group.group.name(), &group.ledger);
-        assert!(verdict.lost.is_empty(), "{name}: lost {:#?}", verdict.lost);
+        assert!(verdict.lost.is_empty(), "{name}: lost writes: {:#?}", verdict.lost);
         assert!(ledger.unexpected_replies.is_empty(), "{name}: {:#?}", ledger.unexpected_replies);
         // Only STRICT QUORUM rules out stale reads. They are allowed at ONE, and also at SLOPPY QUORUM, where
         // the two sides of a network partition can each form a quorum.

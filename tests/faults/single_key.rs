@@ -12,15 +12,17 @@ use crate::support::{Client, Cluster, Node, Reply};
 /// The clock skew between nodes, which is just below the default limit (`max-clock-drift`).
 const SKEW_MS: i64 = 400;
 const CLIENTS: usize = 50;
-/// The TTL of the lock. It is longer than a node stays frozen, and longer than a DEL that got no reply can
-/// remain in flight. The lock therefore never expires while its holder may still release it.
+/// The TTL of the lock. It exceeds both the time for which a node stays frozen, and the time for which a DEL
+/// that got no reply can remain in flight. The lock therefore never expires while its holder may still
+/// release it.
 const LOCK_TTL_MS: u64 = 8_000;
 const FREEZE_DURATION: Duration = Duration::from_secs(2);
 /// How long the clients compete for the lock.
 const LOAD_DURATION: Duration = Duration::from_secs(40);
 
-/// Starts `nodes` nodes with skewed clocks. Then, `attempts` times, sets a key through one node and
-/// immediately overwrites it through another. Returns how often the second SET failed to replace the first.
+/// Starts `node_count` nodes, of which every second one has a clock that is ahead. Each of the
+/// `attempt_count` attempts sets a key through one node and immediately overwrites it through another.
+/// Returns how often the second SET failed to replace the first.
 fn count_lost_writes(nodes: usize, attempts: usize) -> usize {
     const THREADS: usize = 4;
     let dir = tempfile::tempdir().unwrap();
@@ -67,7 +69,7 @@ fn a_later_write_replaces_an_earlier_one_in_each_of_100_000_attempts() {
 /// The lock's state as observed by its clients.
 #[derive(Default)]
 struct Lock {
-    /// The client that holds the lock, or 0 if it is free.
+    /// The ID of the client that holds the lock, or 0 if the lock is free.
     holder: AtomicU64,
     times_acquired: AtomicU64,
     /// The number of commands that failed or got no reply.

@@ -18,12 +18,12 @@ const OPERATIONS_PER_STEP: u64 = 60;
 const OPERATIONS_DURING_PARTITION: u64 = 300;
 /// The minimum duration of the partition.
 const PARTITION_TIME_MIN: Duration = Duration::from_secs(8);
-/// The length of the period after startup in which a node rejects read-modify-writes that would need
-/// fallbacks to reach a quorum. See `docs/consistency.md`.
+/// For this long after it has started, a node rejects read-modify-writes that would need fallbacks to reach a
+/// quorum. See `docs/consistency.md`.
 const STARTUP_TIME: Duration = Duration::from_secs(3);
 
 #[test]
-fn no_operation_fails_during_a_rolling_restart_if_clients_switch_nodes() {
+fn every_operation_succeeds_during_a_rolling_restart_if_clients_retry_on_another_node() {
     let report = rolling_restart(&[Level::SloppyQuorum]);
     report.assert_no_stale_replicas();
     for (group, _) in &report.groups {

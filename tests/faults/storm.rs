@@ -1,5 +1,6 @@
-//! Tests with a *storm* of combined faults. In each round, a seeded schedule picks two of five nodes, and
-//! subjects each of them to a kill, a freeze, a partition or packet loss.
+//! Tests with several faults at the same time (a fault storm). In each round, a seeded schedule picks two of
+//! five nodes, and gives each of them one fault: the node is killed, frozen or partitioned from the others,
+//! or its links lose packets.
 
 use std::thread;
 use std::time::Duration;

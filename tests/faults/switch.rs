@@ -23,7 +23,7 @@ const PACKET_BYTES_MAX: usize = 65_536;
 /// The seed of the pseudorandom choice of which packets to drop.
 const SEED: u64 = 7;
 
-/// The faults applied to one direction between two hosts.
+/// The faults applied to the packets that one host sends to another.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct LinkCondition {
     /// Whether all packets are dropped.
@@ -211,7 +211,7 @@ pub(crate) fn tun_device(name: &str) -> io::Result<File> {
     }
     /// `_IOW('T', 202, int)`, as defined in linux/if_tun.h.
     const TUNSETIFF: ioctl::Opcode = 0x4004_54ca;
-    /// `IFF_TUN | IFF_NO_PI`, as defined in linux/if_tun.h.
+    /// `IFF_TUN | IFF_NO_PI`, as defined in linux/if_tun.h: a TUN device that adds no header to packets.
     const TUN_WITHOUT_HEADER: i16 = 0x0001 | 0x1000;
 
     let mut request = InterfaceRequest { name: [0; 16], flags: TUN_WITHOUT_HEADER, rest: [0; 22] };

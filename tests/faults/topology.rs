@@ -20,7 +20,8 @@ const CLIENTS: usize = 3;
 /// unresponsive nodes before it proceeds without them.
 const TRANSITION_TIMEOUT: Duration = Duration::from_secs(240);
 
-/// The current transition step and the number of ring owners, according to node `index`.
+/// The current step of the ring transition and the number of ring owners, according to node `index`. The step
+/// is `pending` if a transition is due but has not started, and `none` if no transition is due.
 fn ring_state(cluster: &Cluster, index: usize) -> (String, usize) {
     let status = cluster.client(index).run("GYRE TOPOLOGY");
     let is_changing = status.field("changing") != Some(&Reply::Integer(0));
@@ -34,8 +35,8 @@ fn ring_state(cluster: &Cluster, index: usize) -> (String, usize) {
     (step, nodes.iter().filter(is_owner).count())
 }
 
-/// The index of the *proposer*, the node that proposes each step of a ring transition to the other owners.
-/// The proposer is the owner with the lowest node ID.
+/// The index of the *proposer*, the node that proposes each step of a ring transition to the other owners by
+/// Paxos. The proposer is the owner with the lowest node ID.
 fn proposer(cluster: &Cluster) -> usize {
     let nodes = cluster.client(0).run("GYRE TOPOLOGY").field("nodes").cloned().map(Reply::array).unwrap();
     let text = |node: &Reply, field| node.field(field).cloned().map(Reply::text).unwrap();
@@ -57,7 +58,7 @@ fn wait_for_step(cluster: &Cluster, index: usize, expected: &str) {
     });
 }
 
-/// Waits until node `index` reports `owners` ring owners and no pending transition.
+/// Waits until node `index` reports `owner_count` ring owners and no pending transition.
 fn wait_for_owners(cluster: &Cluster, index: usize, owners: usize) {
     eventually_within(TRANSITION_TIMEOUT, "the ring has the expected owners", || {
         match ring_state(cluster, index) {
@@ -211,7 +212,7 @@ fn a_node_frozen_during_a_ring_transition_serves_no_stale_read() {
                 client.try_run(&format!("GET {}", key(reply_count % 25 * 8 + index))).ok()
             });
             for reply in replies.collect::<Vec<_>>() {
-                assert_ne!(reply, Reply::bulk("old"), "after {:?}", thawed_at.elapsed());
+                assert_ne!(reply, Reply::bulk("old"), "stale read {:?} after the thaw", thawed_at.elapsed());
                 reply_count += 1;
             }
         }

@@ -1,5 +1,5 @@
 //! Tests client-side caching on a node that is partitioned from its peers, and therefore does not learn which
-//! keys are written through them.
+//! keys other clients write through those peers.
 
 use std::time::{Duration, Instant};
 
@@ -33,9 +33,9 @@ fn an_isolated_node_invalidates_the_caches_of_its_clients() {
     // Until the node has reconnected to its peers, it sends an invalidation right after the reply to every
     // read, so that the client does not cache the value.
     eventually("reads are cacheable again", || {
-        reader.send_raw(b"GET k\r\nPING over\r\n").unwrap();
+        reader.send_raw(b"GET k\r\nPING end\r\n").unwrap();
         let replies: Vec<Reply> =
-            std::iter::from_fn(|| reader.receive().ok().filter(|reply| *reply != Reply::bulk("over")))
+            std::iter::from_fn(|| reader.receive().ok().filter(|reply| *reply != Reply::bulk("end")))
                 .collect();
         if replies == [Reply::bulk("new")] { Ok(()) } else { Err(format!("{replies:?}")) }
     });

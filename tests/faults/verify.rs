@@ -6,7 +6,7 @@ use crate::ledger::{Counter, GroupLedger, Ledger};
 use crate::load::{Level, parse_number};
 use crate::support::{Client, Cluster, Reply, eventually};
 
-/// The number of keys that one pipeline reads, with one command each.
+/// The number of keys that one pipeline reads, with one command for each key.
 const KEYS_PER_PIPELINE: usize = 100;
 
 /// The result of verifying the writes of one group of clients.
@@ -23,7 +23,7 @@ pub(crate) struct Verdict {
 
 /// Verifies every write of `group`, after the cluster has recovered.
 ///
-/// 1. `GYRE REPLICAS` counts the keys whose replicas diverge, before any read repair.
+/// 1. The keys whose replicas differ are counted with `GYRE REPLICAS`, before any read repair.
 /// 2. If the group wrote at a quorum, a read at QUORUM must return every acknowledged write, whichever
 ///    majority of the replicas it queries. Writes at ONE have no such guarantee, so this step is skipped for
 ///    groups at ONE.
@@ -104,7 +104,7 @@ fn read_all(client: &mut Client, level: &str, expected: &ExpectedRanges, verdict
     let replies = pipeline_with_retries(client, expected.0.keys().map(|key| format!("GET {key}")));
     for ((key, (min, max)), reply) in expected.0.iter().zip(replies) {
         if parse_number(&reply).is_none_or(|value| !(min..=max).contains(&&value)) {
-            verdict.lost.push(format!("{key} read at {level} is {reply:?}, not {min} to {max}"));
+            verdict.lost.push(format!("{key} read at {level} is {reply:?}, expected {min} to {max}"));
         }
     }
 }

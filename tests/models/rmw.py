@@ -16,19 +16,21 @@ import random
 import sys
 
 NODES = range(3)
-HISTORIES = 20_000
-# Bugs that can be planted in the protocol, to test the linearizability check.
-# Each must cause a violation within HISTORIES histories.
+HISTORY_COUNT = 20_000
+# Bugs that can be planted in the protocol, to test the linearizability check. Each bug must make at least one
+# of the generated histories fail the check.
 BUGS = {
     "accepts-any-row": "a replica accepts a row without checking that it holds the row that the primary expects",
     "primary-first": "the primary stores its row before a replica has accepted it",
-    "unlocked": "a replica compares and stores without locking the key",
-    "unmarked": "an RMW does not record its timestamp before it reads, so concurrent SETs are not retried",
+    "no-replica-lock": "a replica compares and stores without locking the key",
+    "bound-not-raised": "an RMW does not raise the primary's timestamp bounds before it reads, so concurrent SETs are not retried",
     "superseded-ignored": "a SET that may have been superseded is not retried",
     "retried-once": "a SET that RMWs keep superseding is retried only once",
 }
 # The bug that is currently planted, or "" for the correct protocol.
 BUG = ""
+# A replica's reply to a write: whether the row may already have been superseded, and by which kind of write.
+NOT_SUPERSEDED, SUPERSEDED_BY_SET, SUPERSEDED_BY_RMW = range(3)
 
 
 class World:
@@ -37,9 +39,9 @@ class World:
     A row is `(version, value)`, a version is `(timestamp, node)`, and a value is a tuple of the IDs of the
     operations that wrote it.
 
-    Each node keeps two *marks* for the key. `mark` is an upper bound on the timestamps of all writes that the
-    node has seen, and `rmw_mark` is an upper bound on the timestamps of the RMWs alone. The marks tell the
-    node whether a row that arrives may already have been superseded.
+    Each node keeps two upper bounds for the key: `write_bound` on the timestamps of all writes that the node
+    has seen, and `rmw_bound` on the timestamps of the RMWs alone. The node compares an arriving row with these
+    bounds to determine whether the row may already have been superseded.
     """
 
     def __init__(self, seed):
@@ -47,7 +49,7 @@ class World:
         rng = self.rng
         self.skew = [rng.choice([0, 0, 30, 60]) for _ in NODES]
         self.rows = [((0, 0), ()) for _ in NODES]
-        self.clock, self.mark, self.rmw_mark = [0] * 3, [0] * 3, [0] * 3
+        self.clock, self.write_bound, self.rmw_bound = [0] * 3, [0] * 3, [0] * 3
         self.lock_holder, self.lock_queue = [None] * 3, [[] for _ in NODES]
         self.incarnation = [0] * 3
         self.now, self.events, self.history = 0, [], []
@@ -55,17 +57,17 @@ class World:
         self.fault_level = rng.choice([0, 0, 1, 2])
 
     # -- Messages
-    def send(self, source, target, callback, *args, lost=None):
+    def send(self, source, target, callback, *args, on_lost=None):
         """Sends a message. When it arrives, `target` advances its clock to that of `source`, and runs `callback`.
 
-        If the message is lost, `source` runs the callback `lost` instead.
+        If the message is lost, `source` runs the callback `on_lost` instead.
         """
         source_incarnation, target_incarnation, clock = self.incarnation[source], self.incarnation[target], self.clock[source]
 
         def arrive():
             if self.incarnation[target] != target_incarnation or source != target and self.fault_level and self.rng.random() < 0.05:
-                if lost:
-                    self.events.append((source, source_incarnation, lost))
+                if on_lost:
+                    self.events.append((source, source_incarnation, on_lost))
                 return
             self.clock[target] = max(self.clock[target], clock)
             callback(*args)
@@ -83,13 +85,19 @@ class World:
     def put(self, node, row):
         """Stores `row` on `node`, unless the node has a newer one.
 
-        Returns 2 if an RMW may have superseded the row, 1 if a SET but no RMW may have superseded it, and
-        otherwise 0.
+        Returns SUPERSEDED_BY_RMW if an RMW may have superseded the row, SUPERSEDED_BY_SET if only a SET may
+        have done so, and otherwise NOT_SUPERSEDED.
         """
-        superseded = 2 if self.rmw_mark[node] >= row[0][0] else int(self.mark[node] >= row[0][0])
+        timestamp = row[0][0]
+        if self.rmw_bound[node] >= timestamp:
+            superseded = SUPERSEDED_BY_RMW
+        elif self.write_bound[node] >= timestamp:
+            superseded = SUPERSEDED_BY_SET
+        else:
+            superseded = NOT_SUPERSEDED
         if row[0] > self.rows[node][0]:
             self.rows[node] = row
-        self.mark[node] = max(self.mark[node], row[0][0])
+        self.write_bound[node] = max(self.write_bound[node], timestamp)
         return superseded
 
     def complete(self, op, value):
@@ -118,7 +126,7 @@ class World:
     # -- SET
     def set(self, coordinator, op, retries=0):
         row, started = (self.next_version(coordinator), (op["id"],)), self.now
-        state = {"acks": 0, "superseded": 0, "finished": False}
+        state = {"acks": 0, "superseded": NOT_SUPERSEDED, "finished": False}
         incarnation = self.incarnation[coordinator]
 
         def on_reply(superseded):
@@ -128,7 +136,7 @@ class World:
             state["superseded"] = max(state["superseded"], superseded)
             if state["acks"] == 2:
                 state["finished"] = True
-                by_rmw = state["superseded"] == 2 and BUG != "retried-once"
+                by_rmw = state["superseded"] == SUPERSEDED_BY_RMW and BUG != "retried-once"
                 if (by_rmw or state["superseded"] and retries == 0) and BUG != "superseded-ignored":
                     # If an RMW may have superseded the SET, advance the clock by the duration of one round
                     # trip, so that the retried SET is also newer than the RMWs that start while it is in
@@ -148,19 +156,19 @@ class World:
 
     def propose(self, primary, op, owner, retries):
         version = self.next_version(primary)
-        if BUG != "unmarked":
-            self.mark[primary] = self.rmw_mark[primary] = max(self.mark[primary], version[0])
-        base = self.rows[primary]
-        row = (version, base[1] + (op["id"],))
+        if BUG != "bound-not-raised":
+            self.write_bound[primary] = self.rmw_bound[primary] = max(self.write_bound[primary], version[0])
+        expected_row = self.rows[primary]
+        row = (version, expected_row[1] + (op["id"],))
         if BUG == "primary-first":
             self.put(primary, row)
-        others = [node for node in NODES if node != primary]
-        state = {"conflicts": 0, "lost": 0, "ok": False}
+        other_replicas = [node for node in NODES if node != primary]
+        state = {"conflicts": 0, "lost": 0, "accepted": False}
 
         incarnation = self.incarnation[primary]
 
         def retry_or_abort():
-            if self.incarnation[primary] != incarnation or state["ok"] or state["conflicts"] + state["lost"] < 2:
+            if self.incarnation[primary] != incarnation or state["accepted"] or state["conflicts"] + state["lost"] < 2:
                 return
             if state["lost"] or retries > 4:
                 # Give up without replying to the client. If a message to or from a replica was lost, it is
@@ -168,7 +176,7 @@ class World:
                 return self.unlock(primary, owner)
             self.read(primary, None, lambda _: (self.unlock(primary, owner), self.rmw(primary, op, retries + 1)), lambda: self.unlock(primary, owner))
 
-        def lost():
+        def on_lost():
             state["lost"] += 1
             retry_or_abort()
 
@@ -176,8 +184,8 @@ class World:
             if self.incarnation[primary] != incarnation:
                 return
             if matches:
-                if not state["ok"]:
-                    state["ok"] = True
+                if not state["accepted"]:
+                    state["accepted"] = True
                     self.put(primary, row)
                     self.unlock(primary, owner)
                     self.complete(op, row[1])
@@ -185,36 +193,37 @@ class World:
                 state["conflicts"] += 1
                 retry_or_abort()
 
-        for node in others:
-            self.send(primary, node, lambda node=node: self.compare_and_set(node, primary, base, row, on_reply, lost), lost=lost)
+        for node in other_replicas:
+            self.send(primary, node, lambda node=node: self.compare_and_set(node, primary, expected_row, row, on_reply, on_lost), on_lost=on_lost)
 
-    def compare_and_set(self, node, primary, base, row, on_reply, lost):
+    def compare_and_set(self, node, primary, expected_row, row, on_reply, on_lost):
         owner = (node, "serve", self.now, row[0])
 
         def compare():
-            matches = self.rows[node][0] == base[0] and (self.mark[node] < row[0][0] or BUG == "unmarked")
+            matches = self.rows[node][0] == expected_row[0] and (self.write_bound[node] < row[0][0] or BUG == "bound-not-raised")
             if matches or BUG == "accepts-any-row":
                 self.put(node, row)
-                self.rmw_mark[node] = max(self.rmw_mark[node], row[0][0])
+                self.rmw_bound[node] = max(self.rmw_bound[node], row[0][0])
             self.unlock(node, owner)
-            self.send(node, primary, on_reply, node, matches or BUG == "accepts-any-row", lost=lost)
+            self.send(node, primary, on_reply, node, matches or BUG == "accepts-any-row", on_lost=on_lost)
 
-        if BUG == "unlocked":
+        if BUG == "no-replica-lock":
             return compare()
         # To prevent deadlock, a proposal waits for the lock only if its primary has a lower node
         # number than this replica. Otherwise the proposal is rejected.
         if not self.lock(node, owner, compare, may_wait=primary < node):
-            self.send(node, primary, on_reply, node, False, lost=lost)
+            self.send(node, primary, on_reply, node, False, on_lost=on_lost)
 
     # -- Quorum read with blocking read repair: reads two replicas, and returns the newer row once both hold it
     def read(self, coordinator, op, on_success=None, on_failure=None):
         replicas = self.rng.sample(list(NODES), 2)
         if on_success:
+            # A primary reads after a conflict in order to update its own row, so it must be one of the two.
             replicas = [coordinator, self.rng.choice([node for node in NODES if node != coordinator])]
         replies, finished = {}, []
         incarnation = self.incarnation[coordinator]
 
-        def lost():
+        def on_lost():
             if not finished and self.incarnation[coordinator] == incarnation:
                 finished.append(1)
                 if on_failure:
@@ -241,13 +250,13 @@ class World:
                 node,
                 lambda: (
                     self.put(node, newest),
-                    self.send(node, coordinator, lambda: finished or self.incarnation[coordinator] != incarnation or finish(newest), lost=lost),
+                    self.send(node, coordinator, lambda: finished or self.incarnation[coordinator] != incarnation or finish(newest), on_lost=on_lost),
                 ),
-                lost=lost,
+                on_lost=on_lost,
             )
 
         for node in replicas:
-            self.send(coordinator, node, lambda node=node: self.send(node, coordinator, on_reply, node, self.rows[node], lost=lost), lost=lost)
+            self.send(coordinator, node, lambda node=node: self.send(node, coordinator, on_reply, node, self.rows[node], on_lost=on_lost), on_lost=on_lost)
 
     def crash(self, node):
         self.incarnation[node] += 1
@@ -255,7 +264,7 @@ class World:
         # After a restart, a node's clock resumes from a persisted upper bound, which is ahead of every
         # version that the node has assigned.
         self.clock[node] += 5
-        self.mark[node] = self.rmw_mark[node] = self.clock[node]
+        self.write_bound[node] = self.rmw_bound[node] = self.clock[node]
 
     def run(self):
         rng = self.rng
@@ -298,22 +307,25 @@ class World:
 def is_linearizable(history):
     """Returns whether some sequential order explains the history, with two exceptions to strict linearizability.
 
-    First, a SET may take effect twice while it is in progress. Second, a read may return an unacknowledged
-    write that never takes effect.
+    First, a SET may take effect twice while it is in progress, because it may be retried. Second, a read may
+    return an unacknowledged write that never takes effect.
     """
-    never = 10**9
-    ops = [dict(op, end=op["end"] or never, optional=False) for op in history]
+    # The end time of an operation that got no reply.
+    infinity = 10**9
+    ops = [dict(op, end=op["end"] or infinity, optional=False) for op in history]
+    # The first exception: add an optional second copy of each SET.
     ops += [dict(op, optional=True) for op in ops if op["kind"] == "set"]
+    # The second exception: ignore each read whose newest write had not been acknowledged when the read began.
     for op in history:
         if op["kind"] == "read" and op["end"] and op["result"]:
             writer = next(other for other in history if other["kind"] != "read" and other["id"] == op["result"][-1])
-            if (writer["end"] or never) >= op["start"]:
+            if (writer["end"] or infinity) >= op["start"]:
                 ops = [other for other in ops if not (other["kind"] == "read" and other["id"] == op["id"])]
     visited = set()
 
     def search(remaining, value):
         required = [i for i in remaining if not ops[i]["optional"]]
-        if all(ops[i]["end"] == never for i in required):
+        if all(ops[i]["end"] == infinity for i in required):
             return True
         if (remaining, value) in visited:
             return False
@@ -324,19 +336,19 @@ def is_linearizable(history):
             if op["start"] > earliest_end:
                 continue
             new_value = (op["id"],) if op["kind"] == "set" else value + (op["id"],) if op["kind"] == "append" else value
-            if op["end"] < never and op["kind"] != "set" and op["result"] != new_value:
+            if op["end"] < infinity and op["kind"] != "set" and op["result"] != new_value:
                 continue
-            rest = frozenset(j for j in remaining if j != i and not (ops[j]["optional"] and ops[j]["end"] < op["start"]))
-            if search(rest, new_value):
+            next_remaining = frozenset(j for j in remaining if j != i and not (ops[j]["optional"] and ops[j]["end"] < op["start"]))
+            if search(next_remaining, new_value):
                 return True
         return False
 
     return search(frozenset(range(len(ops))), ())
 
 
-def first_violation(histories):
-    """Returns the first seed in `range(histories)` whose history is not linearizable, or None."""
-    return next((seed for seed in range(histories) if not is_linearizable(World(seed).run())), None)
+def first_violation(history_count):
+    """Returns the first seed in `range(history_count)` whose history is not linearizable, or None."""
+    return next((seed for seed in range(history_count) if not is_linearizable(World(seed).run())), None)
 
 
 def main():
@@ -346,12 +358,12 @@ def main():
         BUG = sys.argv[1]
         history = World(int(sys.argv[2])).run()
         sys.exit("\n".join(["linearizable" if is_linearizable(history) else "not linearizable", *map(str, history)]))
-    seed = first_violation(HISTORIES)
+    seed = first_violation(HISTORY_COUNT)
     if seed is not None:
         sys.exit(f"history {seed} is not linearizable")
-    print(f"{HISTORIES:,} histories are linearizable")
+    print(f"{HISTORY_COUNT:,} histories are linearizable")
     for BUG, description in BUGS.items():
-        seed = first_violation(HISTORIES)
+        seed = first_violation(HISTORY_COUNT)
         if seed is None:
             sys.exit(f"planted bug not detected: {description}")
         print(f"history {seed} reveals the planted bug: {description}")

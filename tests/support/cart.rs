@@ -71,22 +71,25 @@ fn wait_for_clock_to_advance() {
     }
 }
 
+/// A line of the example that is not part of a reply.
 enum Line {
     NetworkEvent(NetworkEvent),
     Command(Side, Vec<String>),
 }
 
+/// A command with the lines of its expected reply, or a network event.
 struct Step {
     line: Line,
     reply: Vec<String>,
 }
 
+/// Parses the example, which is the first `text` code block of the document.
 fn steps() -> Vec<Step> {
     let block = DOCUMENT
         .split("```text\n")
         .nth(1)
         .and_then(|rest| rest.split("```").next())
-        .expect("the page has a text block");
+        .expect("the document has a `text` code block");
     let mut steps: Vec<Step> = Vec::new();
     for line in block.lines().map(str::trim).filter(|line| !line.is_empty()) {
         let args = |text: &str| text.split_whitespace().map(|arg| arg.replace("\"\"", "")).collect();
@@ -107,8 +110,8 @@ fn steps() -> Vec<Step> {
     steps
 }
 
-/// Compares `reply` with the `expected` lines of the example. If they start with a line such as `context C1`,
-/// saves the causal context of the reply in `contexts` under that placeholder.
+/// Compares `reply` with the `expected` lines of the example. If the first line names a placeholder, as in
+/// `context C1`, saves the causal context of the reply in `contexts` under that placeholder.
 fn check_reply(command: &str, reply: Reply, expected: &[String], contexts: &mut HashMap<String, String>) {
     let Some(name) = expected.first().and_then(|line| line.strip_prefix("context ")) else {
         let text = match reply {

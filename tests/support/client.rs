@@ -8,7 +8,7 @@ use std::time::Duration;
 /// How long a client waits for a reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// A reply.
+/// A reply from the server.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Reply {
     Simple(String),
@@ -68,7 +68,7 @@ impl Reply {
     }
 }
 
-/// One connection.
+/// A client with one connection to a server.
 pub(crate) struct Client {
     stream: BufReader<TcpStream>,
 }
@@ -132,7 +132,7 @@ impl Client {
         self.receive()
     }
 
-    /// Sends every line at once, then reads all replies.
+    /// Sends all `lines` at once, each as one command, and then reads all replies.
     pub(crate) fn pipeline(&mut self, lines: &[String]) -> Vec<Reply> {
         let encode_line =
             |line: &String| encode(&line.split_whitespace().map(str::as_bytes).collect::<Vec<_>>());

@@ -71,8 +71,8 @@ impl Node {
         let mut command = self.server_command();
         command.arg("server").arg("--dir").arg(&self.data_dir);
         command.args(["--port", &self.port.to_string(), "--peer-port", &self.peer_port.to_string()]);
-        // Tests run in parallel, so two dozen servers may share the machine. Therefore use few threads,
-        // little memory and long timeouts.
+        // Tests run in parallel, so two dozen servers may share the machine. Each server therefore gets few
+        // threads, little memory and long timeouts.
         let host = self.host.to_string();
         let defaults = [
             ("--workers", "2"),
@@ -117,7 +117,7 @@ impl Node {
         child.wait().unwrap();
     }
 
-    /// Deletes the node's store. The node must be stopped.
+    /// Simulates the loss of the node's disk by deleting its store. The node must be stopped.
     pub(crate) fn lose_disk(&self) {
         assert!(self.child.is_none(), "the node must be stopped");
         fs::remove_dir_all(self.store_dir()).unwrap();
@@ -184,7 +184,7 @@ impl Node {
         self.signal(Signal::CONT);
     }
 
-    /// Sends SIGHUP, as when the terminal closes.
+    /// Sends SIGHUP, the signal that a process receives when its terminal closes.
     pub(crate) fn send_sighup(&self) {
         self.signal(Signal::HUP);
     }

@@ -22,8 +22,8 @@ pub(crate) fn free() -> u16 {
     panic!("no free port");
 }
 
-/// The first of `count` consecutive free ports for clients. The corresponding default peer ports (each client
-/// port plus 10000) are also free.
+/// Finds `count` consecutive free ports for clients, and returns the first. The corresponding default peer
+/// ports (each client port plus 10000) are also free.
 pub(crate) fn free_range(count: u16) -> u16 {
     let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
     for _ in 0..PORT_COUNT {

@@ -5,8 +5,8 @@ use super::BootstrapMessage;
 use crate::node::NodeId;
 use crate::topology::{Topology, TopologyChanges};
 
-/// Handles a bootstrap message on a cluster member, and returns the topology change and the reply. The change
-/// must be durable before the reply is sent.
+/// Handles a bootstrap message on a cluster member. Returns the changes made to `topology`, and the reply.
+/// The changes must be durable before the reply is sent.
 ///
 /// A fresh node that is not in the topology is told to request admission, and is then
 /// [admitted](Topology::admit) in the state `Joining`. A fresh node that is already in the topology receives
@@ -15,9 +15,9 @@ use crate::topology::{Topology, TopologyChanges};
 /// membership. (Granting that request is safe, because the [handshake](crate::handshake) has ensured that no
 /// other live process has the same node ID.)
 ///
-/// When a handshake reveals a fresh peer (cluster ID 0), a member should send [`BootstrapMessage::Formed`]
-/// without waiting for a message from that peer. The peer may be a seed that has lost its disk, and it must
-/// learn that the cluster exists before it forms a second one.
+/// When a handshake reveals a fresh peer (one that reports the cluster ID 0), the member should send
+/// [`BootstrapMessage::ClusterExists`] without waiting for a message from that peer. The peer may be a seed
+/// that has lost its disk. Unless it learns in time that the cluster exists, it may form a second cluster.
 pub fn handle_fresh_node(
     topology: &mut Topology,
     from: NodeId,

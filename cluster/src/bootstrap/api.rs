@@ -20,7 +20,7 @@ pub struct BootstrapOptions {
     pub settle_ms: u64,
     /// Random bits from which the cluster ID is derived if this node is the proposer.
     pub random: u128,
-    /// Whether the store holds data from an earlier cluster. A node with such data may take part in forming a
+    /// Whether the store holds data from a previous cluster. A node with such data may take part in forming a
     /// new cluster, but never joins an existing one. The existing cluster might have deleted some of the keys
     /// that the node holds, and those keys would reappear if the node joined.
     pub has_data: bool,
@@ -103,9 +103,8 @@ pub enum BootstrapEffect {
     /// The node now belongs to the cluster of `topology`. Persist all fields of this effect durably before
     /// the node starts to act as a member.
     ///
-    /// This is the state machine's final decision. From now on
-    /// [`handle_fresh_node`](super::handle_fresh_node) handles messages from nodes that do not belong to a
-    /// cluster yet.
+    /// The state machine ignores all later events. The caller must pass later bootstrap messages to
+    /// [`handle_fresh_node`](super::handle_fresh_node) instead.
     Join {
         topology: Topology,
         /// The node's incarnation number: the one in [`BootstrapOptions::member`], or a higher one if the
@@ -131,7 +130,8 @@ pub enum WaitReason {
         /// The node that is configured with this seed.
         listed_by: NodeId,
     },
-    /// A *required* node is unresponsive. The required nodes are this node's seeds, their seeds, and so on.
+    /// A *required* node is unresponsive. The required nodes, which must all agree to a new cluster, are this
+    /// node's seeds, their seeds, and so on.
     #[error("node {node:?} is a direct or indirect seed of this node but does not respond")]
     Unresponsive { node: NodeId },
     /// A required node is configured with a different replication factor.
@@ -157,7 +157,7 @@ pub enum WaitReason {
         nodes: usize,
     },
     /// This node has proposed a cluster, and is waiting for the other nodes' promises.
-    #[error("waiting for {missing} nodes to agree")]
+    #[error("waiting for {missing} nodes to agree to the proposed cluster")]
     Agreement {
         /// Number of nodes that have not promised.
         missing: usize,

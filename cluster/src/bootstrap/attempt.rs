@@ -32,7 +32,7 @@ pub(super) struct Attempt {
     ballot: BootstrapBallot,
     started_at: MonoMicros,
     sent_at: Option<MonoMicros>,
-    /// The invited nodes, and whether each has promised.
+    /// Maps each node that was asked for a promise to whether it has given that promise.
     pub(super) invited: BTreeMap<NodeId, bool>,
 }
 
@@ -60,8 +60,8 @@ impl Bootstrap {
         let bound_to = match &self.promise {
             Some(current) if self.view.has_aborted(&current.ballot) => None,
             Some(current) if current.ballot.proposer == ballot.proposer => {
-                // A proposer runs one attempt at a time, so a later attempt implies that the earlier one has
-                // ended.
+                // A proposer runs one attempt at a time. A proposal for a later attempt therefore releases
+                // the current promise, and a proposal for an earlier attempt is obsolete.
                 let order = |ballot: &BootstrapBallot| (ballot.incarnation, ballot.attempt);
                 if order(&ballot) < order(&current.ballot) {
                     return;
@@ -76,8 +76,8 @@ impl Bootstrap {
             BootstrapMessage::Busy { ballot, holder }
         } else {
             // This node may have an attempt of its own. In that case this branch is reached only if the other
-            // proposer has a lower ID and thus takes precedence, so this node ends its own attempt before it
-            // promises.
+            // proposer has a lower ID and thus takes precedence, so this node aborts its own attempt before
+            // it promises.
             self.end_attempt(now);
             if self.promise.as_ref() != Some(&proposal) {
                 self.promise = Some(proposal.clone());
@@ -88,6 +88,7 @@ impl Bootstrap {
         effects.push(BootstrapEffect::Send { to: ballot.proposer, message });
     }
 
+    /// Records that the node `from` has given its promise to the attempt that `ballot` identifies.
     pub(super) fn handle_accept(&mut self, from: NodeId, ballot: BootstrapBallot) {
         if let Some(attempt) = &mut self.attempt
             && attempt.ballot == ballot
@@ -97,10 +98,11 @@ impl Bootstrap {
         }
     }
 
-    /// Handles a reply in which `from` says that it has already given its promise to another proposer,
-    /// `holder`. If `from` is an optional node, it is left out of the attempt. If `from` is a required node,
-    /// the outcome depends on the IDs: this node ends its attempt if the ID of `holder` is lower than its
-    /// own, and otherwise keeps waiting.
+    /// Handles a reply in which the node `from` reports that it is already committed to `other_proposer`.
+    ///
+    /// If `from` is an optional node, it is left out of the attempt. If `from` is a required node, the
+    /// proposer with the lower ID takes precedence: this node aborts its attempt if `other_proposer` has the
+    /// lower ID, and otherwise keeps waiting for the promise.
     pub(super) fn handle_busy(
         &mut self,
         now: MonoMicros,
@@ -185,7 +187,7 @@ impl Bootstrap {
             .map(|&node| (node, false))
             .collect();
         self.attempt = Some(Attempt { ballot, started_at: now, sent_at: None, invited });
-        // A node whose only seed is itself needs no promises.
+        // A node whose only seed is itself needs no promises, so it may be able to commit immediately.
         self.commit_or_abort(now, effects);
     }
 
@@ -198,6 +200,7 @@ impl Bootstrap {
         required_nodes.first() == Some(&self.options.member.id)
     }
 
+    /// Records `now` as the time of the last change of each set of nodes that differs from the previous call.
     fn track_stability(
         &mut self,
         now: MonoMicros,
@@ -215,6 +218,7 @@ impl Bootstrap {
         if optional_nodes != self.settling.optional_nodes {
             (self.settling.optional_nodes, self.settling.optional_since) = (optional_nodes, now);
         }
+        // A change to the required nodes also restarts the wait for the optional nodes.
         self.settling.optional_since = self.settling.optional_since.max(self.settling.required_since);
     }
 

@@ -5,16 +5,16 @@
 //! and `option of` marks a field that may be absent.
 //!
 //! ```text
-//! type: u8 | 1 STATUS    member | seq: u64 | replication factor: u8 | aborted attempts: u64
-//!                        seeds: u16 × { address | option of node: u64 }
-//!                        reachable: u16 × { node: u64 | address }
-//!          | 2 PROPOSE   ballot | address | replication factor: u8
-//!          | 3 ACCEPT    ballot
-//!          | 4 BUSY      ballot | holder: u64
-//!          | 5 FORMED    cluster id: u128
-//!          | 6 ADMIT     member
-//!          | 7 TOPOLOGY  topology
-//!          | 8 REJECTED  code: u8 | …
+//! type: u8 | 1 Status            member | seq: u64 | replication factor: u8 | aborted attempts: u64
+//!                                seeds: u16 × { address | option of node: u64 }
+//!                                reachable nodes: u16 × { node: u64 | address }
+//!          | 2 Propose           ballot | address | replication factor: u8
+//!          | 3 Promised          ballot
+//!          | 4 Busy              ballot | other proposer: u64
+//!          | 5 ClusterExists     cluster id: u128
+//!          | 6 RequestAdmission  member
+//!          | 7 Topology          topology
+//!          | 8 Rejected          error code: u8 | the fields of that error
 //! ballot = proposer: u64 | incarnation: u64 | attempt: u64 | cluster id: u128
 //! ```
 //! Integers, strings, addresses, members and topologies are encoded as in the [topology](crate::topology).
@@ -80,11 +80,12 @@ pub enum BootstrapMessage {
         /// The replication factor of the proposed cluster.
         replication_factor: u8,
     },
-    /// The sender has promised, and the promise is durable.
+    /// The sender has given the requested promise, and has persisted it.
     Accept { ballot: BootstrapBallot },
-    /// The sender has already given its promise to another proposer, or is itself a proposer with a lower ID.
+    /// The sender cannot give the requested promise now. It has already given its promise to another
+    /// proposer, or is itself a proposer with a lower ID than the recipient's.
     Busy {
-        /// The attempt that is rejected for now.
+        /// The attempt for which the promise was requested.
         ballot: BootstrapBallot,
         /// The proposer to which the sender is committed. This may be the sender itself.
         holder: NodeId,
@@ -111,13 +112,15 @@ pub enum AdmissionError {
          (change or remove --node-id, and remove its data directory)"
     )]
     IdInUse { id: NodeId },
-    /// The node is configured with a different cluster name.
+    /// The node is configured with a different cluster name. `cluster` is the cluster's actual name, and
+    /// `node` is the name in the node's configuration.
     #[error("the cluster is named {cluster:?}, but this node is configured for {node:?}")]
     ClusterName { cluster: String, node: String },
     /// The cluster has reached its maximum number of members.
     #[error("the cluster has reached its maximum number of members")]
     Full,
-    /// The cluster already exists, and the node holds data from another cluster.
+    /// The node holds data from a previous cluster, so it cannot join the existing cluster, whose ID is
+    /// `cluster`.
     #[error(
         "this node's seeds belong to an existing cluster ({cluster:032x}), \
          which a node with data from another cluster cannot join; \
@@ -191,7 +194,7 @@ impl BootstrapMessage {
     ///
     /// # Errors
     /// [`Malformed`] if the encoding is invalid. A topology in an unknown format also counts as malformed,
-    /// because the two nodes agreed on a version during their handshake.
+    /// because the two nodes agreed on a protocol version during their handshake.
     pub fn decode(bytes: &[u8]) -> Result<BootstrapMessage, Malformed> {
         if let Some((7, encoded)) = bytes.split_first() {
             let topology = Topology::decode(encoded).map_err(|_| Malformed)?;

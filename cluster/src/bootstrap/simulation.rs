@@ -18,6 +18,7 @@ use crate::ring::VNODES_DEFAULT;
 /// Default number of simulated worlds. The environment variable `GYRE_BOOTSTRAP_WORLDS` overrides it, and
 /// `GYRE_BOOTSTRAP_SEED` sets the random seed of the first world.
 const WORLDS: u64 = 300;
+/// The simulated time at which faults stop.
 const FAULTS_UNTIL_MS: u64 = 25_000;
 const END_MS: u64 = 60_000;
 const TICK_MS: u64 = 100;
@@ -305,6 +306,7 @@ impl World {
         let promise = process.promise.as_ref().map(|bytes| Promise::decode(bytes).unwrap());
         let mut effects = Vec::new();
         let mut bootstrap = Bootstrap::start(options, promise, now, &mut effects);
+        // If competing proposers are enabled, about two out of three processes become one.
         bootstrap.is_competing_proposer = has_competing_proposers && now.0 % 3 != 0;
         process.role = Role::Fresh(Box::new(bootstrap));
         self.perform(index, effects);
@@ -374,7 +376,7 @@ impl World {
     }
 
     fn deliver(&mut self, from: usize, to: usize, bytes: &[u8]) {
-        let message = BootstrapMessage::decode(bytes).expect("an encoded message decodes");
+        let message = BootstrapMessage::decode(bytes).expect("an encoded message must be decodable");
         let from = self.processes[from].id;
         if !matches!(self.processes[to].role, Role::Member) {
             return self.step_process(to, BootstrapEvent::Message { from, message });
@@ -462,7 +464,7 @@ impl World {
     fn assert_one_cluster(&self) {
         let clusters: BTreeSet<u128> =
             self.topologies().values().map(|topology| topology.cluster_id).collect();
-        assert!(clusters.len() <= 1, "two clusters: {clusters:x?}");
+        assert!(clusters.len() <= 1, "more than one cluster has formed: {clusters:x?}");
     }
 
     fn assert_all_joined(&self) {
@@ -495,15 +497,15 @@ pub(super) fn member(id: NodeId, index: usize, incarnation: u64) -> Member {
     }
 }
 
-/// A random seed list that includes `root`.
+/// A randomly chosen list of seed nodes that includes `common_seed`.
 fn seed_list_with(rng: &mut Rng, count: usize, root: usize) -> Vec<usize> {
     let mut list: Vec<usize> = (0..rng.u64(..3)).map(|_| rng.usize(..count)).collect();
     list.push(root);
     list
 }
 
-/// Random seed lists in which some node is a direct or indirect seed of all other nodes. Bootstrap guarantees
-/// a single cluster under that condition.
+/// A randomly chosen list of seed nodes for each process, such that some node is a direct or indirect seed of
+/// all other nodes. Bootstrap guarantees a single cluster under that condition.
 fn seed_lists(rng: &mut Rng, count: usize) -> Vec<Vec<usize>> {
     loop {
         let density = 1 + rng.u64(..3);
@@ -520,7 +522,7 @@ fn seed_lists(rng: &mut Rng, count: usize) -> Vec<Vec<usize>> {
     }
 }
 
-/// Whether `root` is `node` itself, or a direct or indirect seed of `node`.
+/// Whether `common_seed` is `node` itself, or a direct or indirect seed of `node`.
 fn leads_to(lists: &[Vec<usize>], node: usize, root: usize) -> bool {
     let (mut seen, mut to_visit) = (BTreeSet::from([node]), vec![node]);
     while let Some(node) = to_visit.pop() {

@@ -101,7 +101,7 @@ fn a_node_whose_only_seed_is_itself_forms_a_cluster_after_waiting_for_other_node
 }
 
 #[test]
-fn nodes_that_start_together_form_one_cluster_without_delay() {
+fn nodes_that_start_together_form_one_cluster_soon_after_the_settling_time() {
     let lists: [&[&[usize]]; 5] = [
         &[&[0, 1, 2], &[0, 1, 2], &[0, 1, 2]],
         &[&[0], &[0], &[0]],
@@ -143,7 +143,8 @@ fn no_cluster_forms_while_a_seed_is_unreachable() {
 }
 
 #[test]
-fn a_seed_forms_a_cluster_with_a_node_even_if_another_seed_of_that_node_is_down() {
+fn an_optional_node_is_included_in_a_new_cluster_even_if_one_of_its_own_seeds_is_down() {
+    // Process 0 is the proposer. Process 1 is optional for it, and has process 2 as a seed, which is down.
     let mut world = World::fault_free(&[(&[0], 0), (&[0, 2], 0), (&[0], 50_000)]);
     assert_eq!(world.states_at(5_000), [ACTIVE, ACTIVE, None]);
 }
@@ -171,7 +172,10 @@ fn a_promise_is_binding_until_the_proposer_aborts_the_attempt() {
     step(&mut bootstrap, 3_600_003, message(2, status(2, 1, 9, 1, &[])));
     let released = step(&mut bootstrap, 3_600_004, propose(other));
     assert_eq!(sent_messages(&released), [&BootstrapMessage::Accept { ballot: other }]);
-    assert!(step(&mut bootstrap, 3_600_005, propose(first)).is_empty(), "an aborted attempt is ignored");
+    assert!(
+        step(&mut bootstrap, 3_600_005, propose(first)).is_empty(),
+        "a proposal for an aborted attempt is ignored"
+    );
 }
 
 #[test]
@@ -214,7 +218,7 @@ fn a_proposer_yields_to_another_proposer_only_if_the_other_has_a_lower_id() {
     let effects = step(&mut bootstrap, 600, propose(lower));
     assert_eq!(sent_messages(&effects), [&BootstrapMessage::Accept { ballot: lower }]);
     let effects = step(&mut bootstrap, 700, message(6, BootstrapMessage::Accept { ballot: own }));
-    assert!(!bootstrap.is_done() && sent_messages(&effects).is_empty(), "node 5 has ended its own attempt");
+    assert!(!bootstrap.is_done() && sent_messages(&effects).is_empty(), "node 5 has aborted its own attempt");
 }
 
 /// Returns node 5 at the moment it proposes a cluster, together with the ballot that identifies its attempt,
@@ -231,9 +235,10 @@ fn proposer_with_two_seeds() -> (Bootstrap, BootstrapBallot, u64) {
             return (bootstrap, *ballot, ms);
         }
     }
-    panic!("nothing proposed: {}", bootstrap.wait_reason(at(10 * SETTLE_MS)));
+    panic!("node 5 did not propose a cluster: {}", bootstrap.wait_reason(at(10 * SETTLE_MS)));
 }
 
+/// Delivers a status from each of the nodes 6, 7 and 8 to node 5 at the time `ms`, and returns the effects.
 fn deliver_statuses(bootstrap: &mut Bootstrap, ms: u64) -> Vec<BootstrapEffect> {
     let others: [(u64, &[(usize, u64)]); 3] = [(6, &[(5, 5), (7, 7)]), (7, &[(5, 5)]), (8, &[(6, 6)])];
     let statuses = others.map(|(id, seeds)| message(id, status(id, 1, ms + 1, 0, seeds)));
@@ -261,7 +266,7 @@ fn a_proposer_needs_a_promise_from_every_required_node() {
         }
         assert!(!bootstrap.is_done());
     }
-    assert_eq!(aborted_attempts, ballot.attempt, "the proposer reports that the attempt has ended");
+    assert_eq!(aborted_attempts, ballot.attempt, "the proposer reports that it has aborted the attempt");
     step(
         &mut bootstrap,
         proposed_at + ATTEMPT_TIMEOUT_MS + 400,
@@ -271,7 +276,7 @@ fn a_proposer_needs_a_promise_from_every_required_node() {
 }
 
 #[test]
-fn an_unresponsive_optional_node_is_left_out() {
+fn an_unresponsive_optional_node_is_left_out_of_the_new_cluster() {
     let (mut bootstrap, ballot, proposed_at) = proposer_with_two_seeds();
     for id in [6, 7] {
         step(&mut bootstrap, proposed_at, message(id, BootstrapMessage::Accept { ballot }));
@@ -298,8 +303,8 @@ fn a_proposer_that_loses_its_link_to_a_seed_forms_no_cluster_until_the_link_is_r
 }
 
 #[test]
-fn a_node_that_lost_its_disk_rejoins_with_a_higher_incarnation() {
-    // The node started seven times and then lost its disk, so its incarnation number starts again at 1.
+fn a_node_that_lost_its_disk_rejoins_with_a_higher_incarnation_number() {
+    // Node 1 started seven times and then lost its disk, so its incarnation number starts again at 1.
     let mut topology = Topology::bootstrap(9, "test", 3, [member(NodeId(1), 0, 7), member(NodeId(2), 0, 1)]);
     let topology_message =
         |topology: &Topology| message(2, BootstrapMessage::Topology(Box::new(topology.clone())));
@@ -331,7 +336,7 @@ fn a_node_that_lost_its_disk_rejoins_with_a_higher_incarnation() {
 }
 
 #[test]
-fn rejoining_fails_if_another_process_has_claimed_the_id() {
+fn rejoining_fails_if_another_process_has_claimed_the_node_id() {
     let with_incarnation = |incarnation| {
         let topology = Topology::bootstrap(9, "test", 3, [member(NodeId(1), 0, incarnation)]);
         message(2, BootstrapMessage::Topology(Box::new(topology)))
@@ -343,7 +348,7 @@ fn rejoining_fails_if_another_process_has_claimed_the_id() {
 }
 
 #[test]
-fn a_node_with_data_may_help_form_a_new_cluster_but_may_not_join_an_existing_one() {
+fn a_node_with_data_from_a_previous_cluster_may_help_form_a_new_cluster_but_not_join_an_existing_one() {
     let with_data = || BootstrapOptions { has_data: true, ..options(1, 1, &[2]) };
     let rejection = [BootstrapEffect::Rejected(AdmissionError::HasData { cluster: 9 })];
     let (mut bootstrap, _) = start(with_data(), None);
@@ -398,7 +403,7 @@ fn mismatched_replication_factors_block_bootstrap_and_are_reported() {
 }
 
 #[test]
-fn a_superseded_status_is_ignored() {
+fn a_status_that_arrives_after_a_newer_one_is_ignored() {
     let (mut bootstrap, _) = start(options(1, 1, &[2]), None);
     step(&mut bootstrap, 0, BootstrapEvent::SeedResolved { seed: 0, node: NodeId(2) });
     step(&mut bootstrap, 0, message(2, status(2, 1, 9, 0, &[(1, 1)])));
@@ -407,7 +412,7 @@ fn a_superseded_status_is_ignored() {
 }
 
 #[test]
-fn every_message_round_trips() {
+fn every_message_round_trips_and_is_rejected_if_truncated_or_extended() {
     let member = Box::new(member(NodeId(4), 4, 2));
     let ballot = ballot(7, 8, 9);
     let messages = [

@@ -13,8 +13,8 @@ use crate::time::MonoMicros;
 /// Time without a status after which a node is dropped from the view, in milliseconds.
 const STATUS_RETENTION_MS: u64 = 60_000;
 
-/// The latest status received directly from each fresh node. A node that is only listed as reachable in
-/// another node's status is not part of the view.
+/// A node's *view* of its fresh peers: the latest status that it has received directly from each of them. A
+/// peer that is only listed as reachable in another peer's status is not part of the view.
 #[derive(Debug, Default)]
 pub(super) struct View {
     received: BTreeMap<NodeId, ReceivedStatus>,
@@ -63,7 +63,7 @@ impl View {
         self.received.get(&node).map(|received| &received.status)
     }
 
-    /// The node's latest status, if it arrived within the last [`REACHABLE_MS`].
+    /// The node's latest status, if it arrived within the last [`REACHABILITY_TIMEOUT_MS`].
     pub(super) fn recent_status(&self, now: MonoMicros, node: NodeId) -> Option<&BootstrapStatus> {
         self.received.get(&node).filter(|received| is_recent(now, received)).map(|received| &received.status)
     }
@@ -83,7 +83,7 @@ impl View {
 
     /// Whether the attempt to form a cluster that `ballot` identifies has been aborted, according to the
     /// latest status of the node that made the attempt (the proposer). That is the case if the proposer has
-    /// ended the attempt, or has restarted without forming a cluster.
+    /// reported the abort, or has restarted without forming a cluster.
     pub(super) fn has_aborted(&self, ballot: &BootstrapBallot) -> bool {
         self.latest(ballot.proposer).is_some_and(|status| {
             let incarnation = status.member.incarnation;
@@ -92,10 +92,11 @@ impl View {
         })
     }
 
-    /// The required nodes of `me`: `me` itself and its transitive seeds (its seeds, their seeds, and so on).
+    /// The required nodes of this node, whose ID is `own_id`: the node itself and its transitive seeds (its
+    /// seeds, their seeds, and so on).
     ///
-    /// Returns `None` if some required nodes do not have `me` as a transitive seed. Those nodes can form a
-    /// cluster without `me`, so one of them must propose the cluster, and `me` must not.
+    /// Returns `None` if some required nodes do not have this node as a transitive seed. Those nodes can form
+    /// a cluster without this node, so one of them must propose the cluster, and this node must not.
     ///
     /// # Errors
     /// The reason that the required nodes cannot form a cluster yet: an unreachable seed, an unresponsive
@@ -135,7 +136,7 @@ impl View {
     }
 }
 
-/// All nodes that have `me` as a transitive seed, and `me` itself. `listed_by` maps each node to the nodes
+/// The node `own_id` and all nodes that have it as a transitive seed. `listed_by` maps each node to the nodes
 /// that have it in their seed lists.
 fn transitive_dependents(me: NodeId, listed_by: &BTreeMap<NodeId, Vec<NodeId>>) -> BTreeSet<NodeId> {
     let mut reached = BTreeSet::from([me]);

@@ -4,23 +4,24 @@
 //! An operator or a bad time server can set a wall clock to the wrong time, but cannot change the monotonic
 //! clock. The cluster time is therefore kept as an *offset* from the monotonic clock, and checked against the
 //! wall clock once a second. In that check, called a *round*, the local wall clock counts as one vote, and so
-//! does the wall clock of each member that was recently measured. A vote is that clock's offset from the
-//! local monotonic clock. At least half of the votes lie on either side of the median, so a minority of wrong
-//! clocks cannot move the median outside the range of the correct clocks. (Lamport and Melliar-Smith,
-//! "Synchronizing Clocks in the Presence of Faults", 1985, use the mean after discarding outliers. Gyre does
-//! not, because a wrong clock that is not discarded still shifts the mean.) The median determines the cluster
-//! time as follows:
+//! does the wall clock of each member that was recently measured. The value of a vote is the offset of that
+//! wall clock from the local monotonic clock. At least half of the votes lie on either side of the median, so
+//! a minority of wrong clocks cannot move the median outside the range of the correct clocks. (Lamport and
+//! Melliar-Smith, "Synchronizing Clocks in the Presence of Faults", 1985, use the mean after discarding
+//! outliers. Gyre uses the median instead, because a wrong clock that is not discarded still shifts the
+//! mean.) The median determines the cluster time as follows:
 //!
 //! - If the wall clock differs from the median by no more than the *allowed drift* (the configured limit on
 //!   the difference between two members' clocks), the cluster time is the unmodified wall clock.
 //! - Otherwise the cluster time is the median, until the wall clock is correct again.
 //!
 //! Between rounds the cluster time advances with the monotonic clock, so a wall clock jump has no effect
-//! until it has been checked against the peers.
+//! until the next round has compared the wall clock with the peers' clocks.
 //!
-//! **Ties.** An even number of votes has two medians, and any offset between them splits the votes evenly.
-//! The node picks the offset nearest to its previous cluster time. A clock that jumps is thus outvoted even
-//! in a two-node cluster, because both nodes can tell from their monotonic clocks which one jumped.
+//! **Ties.** An even number of votes has two medians, and any offset between them splits the votes evenly. Of
+//! those offsets, the node picks the one that is nearest to its previous cluster time. A clock that jumps is
+//! thus outvoted even in a two-node cluster, because on both nodes the previous cluster time is still close
+//! to the wall clock that did not jump.
 //!
 //! A node that has just started has no previous cluster time, so it picks the offset nearest to the median of
 //! its peers' cluster times. If no peer has a cluster time either, the node normally takes the lower of the
@@ -38,8 +39,9 @@
 //! that could ever confirm the time.
 //!
 //! **Startup.** A node has no cluster time, and must not issue timestamps, until it has the votes of a
-//! majority, or until [`STARTUP_WAIT_MS_MAX`] has elapsed. In a large cluster, [`VOTES_NEEDED_MAX`] votes
-//! count as a majority.
+//! majority, or until [`STARTUP_WAIT_MS_MAX`] has elapsed. Wherever a majority is required,
+//! [`VOTES_NEEDED_MAX`] votes are enough, even in a large cluster in which they are less than half of the
+//! members.
 //!
 //! Peers vote with their wall clocks, not their cluster times. Otherwise nodes could keep adopting each
 //! other's cluster times, and together move further and further from the real time.
@@ -64,12 +66,13 @@ pub const VOTE_INTERVAL_MS: u64 = 1_000;
 pub const STARTUP_VOTE_INTERVAL_MS: u64 = 100;
 /// How long a starting node waits for a majority before it uses the votes it has, in milliseconds.
 pub const STARTUP_WAIT_MS_MAX: u64 = 3_000;
-/// Number of votes, including the node's own, that counts as a majority in a large cluster.
+/// Upper limit on the number of votes, including the node's own, that a decision needs. In a large cluster,
+/// this many votes are accepted in place of a majority.
 pub const VOTES_NEEDED_MAX: usize = 9;
-/// Number of peers that are *probed* (asked for their clock reading) per round. The peers that were probed
-/// least recently go first.
+/// Maximum number of peers that are *probed* (asked for their clock reading) per round. The peers that were
+/// probed least recently go first.
 pub const PROBES_MAX: usize = 4;
-/// Number of peers probed per round until the node has a cluster time.
+/// Maximum number of peers probed per round until the node has a cluster time.
 pub const STARTUP_PROBES_MAX: usize = 16;
 /// Age beyond which a sample (a measurement of one peer's clock) is discarded, in milliseconds.
 pub const SAMPLE_AGE_MS_MAX: u64 = 60_000;
@@ -94,8 +97,8 @@ pub enum ClockState {
     Agreed,
     /// The clock differs from the median by more than the allowed drift, so the cluster time is the median.
     Outvoted,
-    /// The clock has jumped and too few peers are reachable to confirm the jump, so the previous cluster time
-    /// keeps advancing with the monotonic clock.
+    /// The wall clock has jumped and too few peers are reachable to confirm the jump, so the previous cluster
+    /// time keeps advancing with the monotonic clock.
     Unconfirmed,
 }
 
@@ -148,6 +151,7 @@ impl Skew {
 pub struct ClockAgreement {
     drift_us_max: i64,
     started: MonoMicros,
+    /// The current measurement of each peer's clock.
     samples: BTreeMap<NodeId, Sample>,
     /// Sequence number of the last probe sent to each peer.
     last_probe: BTreeMap<NodeId, u64>,
@@ -258,8 +262,8 @@ impl ClockAgreement {
         self.last_probe.retain(|peer, _| members.contains(peer));
     }
 
-    /// Whether a vote can be held: the node already has a cluster time, or it has the votes of a majority, or
-    /// [`STARTUP_WAIT_MS_MAX`] has elapsed.
+    /// Whether this round can choose a cluster time: the node already has a cluster time, or it has the votes
+    /// of a majority, or [`STARTUP_WAIT_MS_MAX`] has elapsed.
     fn can_vote(&self, now: MonoMicros, member_count: usize) -> bool {
         let has_waited = now.micros_since(self.started) >= STARTUP_WAIT_MS_MAX * 1_000;
         self.has_cluster_time() || self.samples.len() + 1 >= votes_needed(member_count) || has_waited
@@ -307,7 +311,8 @@ impl ClockAgreement {
         offset_us < last_issued.saturating_sub(self.drift_us_max)
     }
 
-    /// The median cluster time of the peers that have one.
+    /// The median of the peers' cluster times, as an offset from the local monotonic clock. `None` if no peer
+    /// has a cluster time yet.
     fn median_peer_time(&self) -> Option<i64> {
         let times = self.samples.values().filter_map(|sample| Some(sample.offset_us + sample.correction_us?));
         let times: Vec<i64> = times.collect();
@@ -322,7 +327,7 @@ impl ClockAgreement {
     }
 }
 
-/// The number of votes that counts as a majority in a cluster of `member_count` members.
+/// The number of votes that a decision needs: a majority of `member_count`, but at most [`VOTES_NEEDED_MAX`].
 fn votes_needed(member_count: usize) -> usize {
     (member_count / 2 + 1).min(VOTES_NEEDED_MAX)
 }

@@ -31,8 +31,8 @@ pub(super) struct Sample {
     /// When the peer last replied. This is later than `measured_at` if the offset from an earlier, more
     /// precise measurement has been kept.
     responded_at: MonoMicros,
-    /// The peer's cluster time (the time that it uses after clock agreement) minus its wall clock, or `None`
-    /// if the peer has no cluster time yet.
+    /// The peer's cluster time (the time that it uses for timestamps, which may differ from its wall clock)
+    /// minus its wall clock, or `None` if the peer has no cluster time yet.
     pub(super) correction_us: Option<i64>,
     /// The peer's hybrid logical clock.
     pub(super) hlc: Hlc,
@@ -82,8 +82,8 @@ impl Sample {
     }
 
     /// The peer's true offset lies in the interval given by the measured offset plus or minus the error
-    /// bound. Returns the value in that interval that is nearest to the argument `offset_us`. If the argument
-    /// itself lies in the interval, it is returned unchanged.
+    /// bound. Returns the value in that interval that is nearest to `reference_offset_us`. If
+    /// `reference_offset_us` itself lies in the interval, it is returned unchanged.
     pub(super) fn nearest_to(&self, offset_us: i64, now: MonoMicros) -> i64 {
         let error = to_signed(self.error_us(now));
         offset_us.clamp(self.offset_us.saturating_sub(error), self.offset_us.saturating_add(error))
@@ -135,6 +135,7 @@ mod tests {
                 let sent_at = index as u64 * SECOND;
                 let now = at(sent_at + request_us + reply_us);
                 let sample = measured(sent_at, request_us, reply_us, offset);
+                // The error bound grows with age, and less than three seconds pass between two replies.
                 best_error = best_error.saturating_add(DRIFT_PPM * 3).min(sample.error_us(now));
                 let next = known.map_or(sample, |known| known.combine(sample, now));
                 prop_assert!(next.error_us(now) <= best_error, "{} after {best_error}", next.error_us(now));
@@ -160,6 +161,7 @@ mod tests {
     fn nearest_to_clamps_an_offset_to_the_error_bound_of_the_sample() {
         let sample = measured(0, 100, 300, 10 * SECOND);
         let now = at(400);
+        // The error bound is half of the round trip of 400 microseconds, plus one for rounding.
         let (offset, error) = (sample.offset_us, 201);
         assert_eq!(sample.nearest_to(offset + 150, now), offset + 150);
         assert_eq!(sample.nearest_to(0, now), offset - error);

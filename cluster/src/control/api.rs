@@ -99,8 +99,8 @@ impl Default for ControlSettings {
 #[derive(Clone, Copy, Debug)]
 pub struct ControlContext {
     pub now: Now,
-    /// The uncorrected wall clock, in microseconds since the Unix epoch. In contrast, `now.wall` is the
-    /// cluster time.
+    /// The operating system's wall clock, in microseconds since the Unix epoch. In contrast, `now.wall` is
+    /// the cluster time.
     pub wall_us: u64,
     pub settings: ControlSettings,
     /// This process's incarnation number. It can increase while the process runs ([`crate::incarnation`]).
@@ -109,7 +109,7 @@ pub struct ControlContext {
     pub clients: u64,
     /// Whether any client uses client-side caching.
     pub are_keys_tracked: bool,
-    /// Whether all of this node's workers are connected to the same set of peers.
+    /// Whether all of this node's workers have links to the same set of peers.
     pub are_workers_linked: bool,
     /// Whether the process is shutting down.
     pub is_stopping: bool,
@@ -140,7 +140,8 @@ pub enum ControlInput {
     /// The cluster has been bootstrapped, or its topology has changed.
     Topology {
         topology: Box<Topology>,
-        /// The current and future replicas of each slot ([`Rings::joint`](crate::topology::Rings)).
+        /// The replicas of each slot, including the nodes that will become replicas when the ring transition
+        /// in progress completes ([`Rings::joint`](crate::topology::Rings)).
         ring: Arc<Ring>,
     },
     /// A message has arrived.
@@ -155,14 +156,14 @@ pub enum ControlInput {
         /// How long the job ran, excluding the time that it waited for a thread.
         elapsed: Duration,
     },
-    /// [`ControlEffect::Replay`] has completed.
+    /// [`ControlEffect::ReplayHint`] has completed.
     Replayed {
         target: NodeId,
         hint: Hint,
         /// The record that the target now holds; `None` if the target did not acknowledge the record.
         record: Option<Record>,
     },
-    /// [`ControlEffect::Evict`] has completed and deleted `keys` keys.
+    /// [`ControlEffect::Evict`] has completed and deleted `key_count` keys.
     Evicted { keys: u64 },
     /// The coordinator of every worker on this node has applied [`ControlEffect::Fence`], and all writes
     /// accepted before the fence are stored.
@@ -193,10 +194,10 @@ pub enum ControlEffect {
     /// Run a storage operation on a thread that may block. Completes with [`ControlInput::JobDone`].
     Job(StorageJob),
     /// Have a coordinator [replay](crate::coordinator::Coordinator::replay) the hint, that is, send the
-    /// record of the hinted key to `target`. Completes with [`ControlInput::Replayed`].
+    /// record of the hinted key to `target`. Completes with [`ControlInput::HintReplayed`].
     Replay { target: NodeId, hint: Hint },
-    /// Have a coordinator [delete](crate::coordinator::Coordinator::delete_if_expired) a key whose collection
-    /// has expired.
+    /// Have a coordinator [delete](crate::coordinator::Coordinator::delete_if_expired) a key that holds an
+    /// expired collection.
     DeleteExpired { db: u8, key: Vec<u8> },
     /// Have a coordinator [evict](crate::coordinator::Coordinator::evict) these keys. Completes with
     /// [`ControlInput::Evicted`].
@@ -212,7 +213,8 @@ pub enum ControlEffect {
     /// Notify every coordinator that `holder`, which may be this node, now holds hints for the nodes in
     /// `hint_targets`.
     HintTargets { holder: NodeId, hint_targets: HintTargetSet },
-    /// Connect to a node during bootstrap, before any topology lists it. Emitted repeatedly.
+    /// Connect to a node during bootstrap, before any topology lists it. This effect may be emitted many
+    /// times for the same node.
     Dial {
         node: NodeId,
         /// The node's peer address.
@@ -233,13 +235,13 @@ pub enum ControlEffect {
     Fence {
         /// The earliest epoch whose requests are still accepted.
         epoch: u64,
-        /// Fence even if a peer may still send requests from an earlier epoch.
+        /// Whether to set the fence even if a peer may still send requests from an earlier epoch.
         is_forced: bool,
     },
     /// The owners have chosen this plan (the assignment of slots to nodes for an epoch) by Paxos. Write it to
     /// the topology.
     PlanDecided(Box<Plan>),
-    /// Update the topology to mark the member that this vote names as expired.
+    /// Mark a member as expired in the topology. The vote says which member.
     ExpireMember(ExpiryVote),
     /// Invalidate client-side cache entries for these changes.
     Invalidate(WriteNotifications),
@@ -273,7 +275,7 @@ pub enum ControlEvent {
     Salvaged {
         /// Number of slots that may have lost rows, or the error if salvage has failed.
         lost: Result<usize, StorageError>,
-        /// Whether those slots have other replicas.
+        /// Whether other nodes have replicas of those slots, from which the lost rows can be restored.
         has_replicas: bool,
     },
     /// The result of comparing this node's wall clock with its peers' clocks. The event is repeated
@@ -297,7 +299,7 @@ pub enum ControlEvent {
         /// Why the session was aborted, if it was.
         error: Option<RepairError>,
     },
-    /// These nodes now block tombstone GC.
+    /// The set of nodes that block tombstone GC has changed, and now consists of these nodes.
     GcBlocked(Vec<NodeId>),
 }
 
@@ -314,7 +316,7 @@ pub struct ControlStatus {
     pub peers: Vec<PeerView>,
     /// For each member that is down, how long this node has observed it to be down.
     pub downtimes: BTreeMap<NodeId, Duration>,
-    /// The status of hint replay for each node for which this node holds hints.
+    /// The status of hint replay, with one entry for each peer that this node holds hints for.
     pub hints: Vec<HintTargetStatus>,
     pub repair: RepairStatus,
     pub gc: GcStatus,

@@ -14,11 +14,10 @@ use crate::wire::Malformed;
 
 /// Tick interval of the bootstrap state machine.
 const TICK: Duration = Duration::from_millis(100);
-/// Interval at which the log message that says what bootstrap is waiting for is repeated, as long as the
-/// message does not change.
+/// While bootstrap keeps waiting for the same reason, that reason is logged again at this interval.
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(10);
-/// Name of the metadata record that holds this node's [`Promise`]. When another node proposes to form a
-/// cluster, this node promises not to form any other cluster.
+/// Name of the metadata record that holds this node's [`Promise`]. When this node accepts another node's
+/// proposal to create a cluster, it promises not to take part in creating any other cluster.
 const META_PROMISE: &str = "forming-promise";
 
 /// A change in the state of the connection to a seed.
@@ -30,7 +29,7 @@ pub enum SeedEvent {
     Lost,
     /// The seed is the local node.
     IsSelf,
-    /// Connecting failed with this error.
+    /// The attempt to connect to the seed failed with this error.
     Failed(String),
 }
 
@@ -175,8 +174,8 @@ impl Control {
 }
 
 impl BootstrapState {
-    /// Describes why bootstrap is waiting. If the reason is that one of this node's own seeds is unreachable,
-    /// appends that seed's last connection error.
+    /// Describes why bootstrap is waiting. If the reason is that a seed from this node's own configuration is
+    /// unreachable, appends that seed's last connection error.
     fn wait_reason(&self, now: MonoMicros, options: &ControlOptions) -> String {
         let wait_reason = self.core.wait_reason(now);
         let error = match &wait_reason {

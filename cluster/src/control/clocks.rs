@@ -17,11 +17,11 @@ use crate::time::MonoMicros;
 /// Interval between repeated warnings that this node's clock is wrong.
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Maximum time for which a starting node waits for all of its workers to connect to the node's peers before
-/// it serves clients.
+/// Before a starting node serves clients, it waits at most this long for all of its workers to connect to the
+/// peers.
 const CONNECT_WAIT_MAX: Duration = Duration::from_secs(3);
 
-/// State of the clock comparison.
+/// State of the periodic comparison of this node's clock with its peers' clocks.
 pub(super) struct Clocks {
     agreement: ClockAgreement,
     drift_ms_max: u64,
@@ -120,7 +120,8 @@ impl Control {
         self.clock.set_majority_hlc(verdict.majority_hlc);
         // Marking the clock as trusted lets the node start to serve clients. The control plane has reached
         // enough peers to compare clocks, but the workers have connections of their own, and client requests
-        // would fail without them. So wait for the workers to connect, but no longer than `CONNECT_WAIT_MAX`.
+        // would fail without those connections. So wait for the workers to connect, but no longer than
+        // `CONNECT_WAIT_MAX`.
         let has_waited = now.since(self.started_at) >= CONNECT_WAIT_MAX;
         if agreement.has_cluster_time() && (context.are_workers_linked || has_waited) {
             self.clock.set_trusted(true);
@@ -130,9 +131,9 @@ impl Control {
 }
 
 /// Requests a reading of `peer`'s clock. The request carries its send time, which the reply echoes, so this
-/// node need not remember the request. The echoed time cannot come from the monotonic clock of an earlier run
-/// of this node, because the reply returns on the link that carried the request, and no link survives a
-/// restart.
+/// node need not remember the request. A monotonic time is meaningful only within one process. The echoed
+/// time always comes from the current process, because the reply returns on the link that carried the
+/// request, and no link survives a restart.
 fn clock_probe(context: &ControlContext, peer: NodeId) -> ControlEffect {
     send(peer, &Message::Ping { nonce: context.now.mono.0 })
 }

@@ -1,10 +1,10 @@
 //! Drives eviction, which keeps the data within its size limit ([`crate::evict`]).
 //!
 //! A key's primary decides whether to evict the key, so it needs to know how often the key is read. A read
-//! does not always reach the primary, so the other replicas send the primary their access counts in a
-//! [`Message::KeyUsage`]. Each entry of that message is a key's hash (`u64`), followed by the number of
-//! recent reads of that key (`u16`). A lost message is not resent, because the loss only makes the choice of
-//! keys to evict less accurate.
+//! does not always reach the primary, so the other replicas send the primary their *access counts* (how often
+//! they have read each key) in a [`Message::KeyUsage`]. Each entry of that message is a key's hash (`u64`),
+//! followed by the number of recent reads of that key (`u16`). A lost message is not resent, because the loss
+//! only makes the choice of keys to evict less accurate.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -73,6 +73,7 @@ impl Control {
             .extend(by_primary.iter().map(|(primary, bytes)| send(*primary, &Message::KeyUsage { bytes })));
     }
 
+    /// Handles a [`Message::KeyUsage`]: adds another replica's access counts to this node's statistics.
     pub(super) fn on_access_counts(&self, bytes: &[u8]) -> Result<(), Malformed> {
         let mut reader = Reader::new(bytes);
         // Read entries until the message is exhausted: `Reader::end` returns an error as long as unread bytes

@@ -28,9 +28,9 @@ use crate::wire::Malformed;
 
 /// Interval at which this node checks which members are down, and whether tombstone GC can run.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The retention floor is recomputed this many times per grace period, but at most once per
-/// `FLOOR_INTERVAL_MIN`.
+/// The retention floor is recomputed this many times per grace period.
 const FLOOR_UPDATES_PER_GRACE: u32 = 24;
+/// Minimum interval between two computations of the retention floor.
 const FLOOR_INTERVAL_MIN: Duration = Duration::from_secs(5);
 /// Orphaned rows are deleted once they are older than the grace period divided by this number. A row is
 /// orphaned if this node is not one of its replicas, has no hint for it, and has not marked its slot for
@@ -148,8 +148,8 @@ impl Control {
         NEVER
     }
 
-    /// Tracks how long members have been down, and marks a member as expired once the other members agree
-    /// that it has been down for longer than the grace period.
+    /// Tracks how long members have been down. Marks a member as expired once all remaining members agree
+    /// that this member has been down for longer than the grace period.
     pub(super) fn track_downtime(
         &mut self,
         context: &ControlContext,
@@ -184,7 +184,7 @@ impl Control {
 
     /// The retention floors of all members, including this node. While any member is expired, a peer's floor
     /// is included only if that peer has the same topology as this node. Only then is it certain that the
-    /// peer knows which members are expired, and will reject their old data.
+    /// peer knows which members are expired, and will reject old data that those members send.
     fn retention_floors(&self) -> BTreeMap<NodeId, Hlc> {
         let required_topology = self.topology.as_ref().filter(|_| !self.expired_members.is_empty());
         let required_topology = required_topology.map(|topology| TopologyFingerprint::of(topology));
@@ -196,7 +196,7 @@ impl Control {
         published.chain([(self.options.node, self.retention_floor)]).collect()
     }
 
-    /// The observed state of the other members of the ring.
+    /// What this node knows about each other member of the ring, as input to member expiry.
     fn observed_members(&self) -> BTreeMap<NodeId, ObservedMember> {
         let (this_node, ring) = (self.options.node, &self.ring);
         let members = self.topology.iter().flat_map(|topology| topology.members.values());

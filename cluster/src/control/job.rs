@@ -64,12 +64,11 @@ pub enum StorageJob {
     /// Read the *repair marks*: the slots in which another replica may have missed rows, each with the
     /// timestamp of the newest such row.
     ReadMarks,
-    /// Clear these repair marks.
+    /// Clear these repair marks (see `ReadMarks`).
     ClearMarks(Vec<(Slot, Hlc)>),
-    /// Delete records that this node held only for other nodes, now that it has handed them off.
+    /// Delete records that this node held only for other nodes, now that it has sent them to their replicas.
     DeleteRecords(Vec<KeyRecord>),
-    /// Persist the verified times of anti-entropy. This also syncs every row that was committed earlier to
-    /// disk.
+    /// Persist the verified times of anti-entropy. This also syncs all previously committed rows to disk.
     SaveVerified(Vec<u8>),
     /// Persist this node's Paxos vote durably.
     SaveVote(Vec<u8>),
@@ -77,7 +76,8 @@ pub enum StorageJob {
     RaiseWatermarks(Vec<(Slot, GcWatermark)>),
     /// A step of tombstone GC: remove (*purge*) the tombstones that are older than their slot's GC watermark.
     Purge {
-        /// The slots, each with the ring position at which to resume.
+        /// The slots, each with the position in the slot at which to resume, or `None` to start at the
+        /// beginning.
         slots: Vec<(Slot, Option<u64>)>,
         /// Maximum number of keys to examine across all slots.
         keys: usize,
@@ -128,7 +128,7 @@ pub enum JobResult {
     Repaired(WorkId, Result<WorkOutput, StorageError>),
     /// Result of [`StorageJob::ReadMarks`].
     MarksRead(Result<Vec<(Slot, Hlc)>, StorageError>),
-    /// Result of [`StorageJob::SaveVerified`].
+    /// Result of [`StorageJob::SaveVerifiedTimes`].
     VerifiedSaved(Result<(), StorageError>),
     /// Result of [`StorageJob::SaveVote`].
     VoteSaved(Result<(), StorageError>),
@@ -145,7 +145,8 @@ pub enum JobResult {
     Salvaged(Result<SlotSet, StorageError>),
     /// Result of [`StorageJob::Compact`].
     Compacted(Result<(), StorageError>),
-    /// Result of a job that needs no follow-up, with its description for the log.
+    /// Result of a job that no task waits for. The string describes the job in the log message if it has
+    /// failed.
     Other(&'static str, Result<(), StorageError>),
 }
 

@@ -8,7 +8,7 @@ use super::timers::Task;
 use super::{Control, ControlContext, ControlEffect, ControlEvent, NEVER, StorageJob, ok_or_log};
 use crate::time::MonoMicros;
 
-/// Interval between checks for corruption and for a full disk.
+/// Interval between checks for corrupt files and for a full disk.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before a failed salvage is retried.
 const SALVAGE_RETRY_DELAY: Duration = Duration::from_secs(600);
@@ -23,8 +23,8 @@ const PAUSE_FACTOR: u32 = 1;
 /// key filter is a Bloom filter that identifies absent keys without a disk read.
 const PAUSE_FACTOR_WARMUP: u32 = 4;
 /// The pause factor while the node receives writes and the key filter is complete. It limits counting to 2%
-/// of the time, because the writes soon make most of the recomputed per-slot key counts stale again, so
-/// counting faster would waste CPU time.
+/// of the time. Counting faster would waste CPU time, because the writes soon make most of the recomputed
+/// counts stale again.
 const PAUSE_FACTOR_BUSY: u32 = 49;
 /// Delay before the next step if no keys remain to be counted, or if the step failed.
 const IDLE_PAUSE: Duration = Duration::from_millis(500);
@@ -34,8 +34,8 @@ const IDLE_PAUSE: Duration = Duration::from_millis(500);
 pub(super) struct Maintenance {
     /// Total number of rows that the store had committed when the last counting step ended.
     rows_at_last_count: u64,
-    /// Total number of commits that the store had made when the last compaction to reclaim space started.
-    /// `None` if that compaction failed, or if the disk has had free space since then.
+    /// Total number of commits that the store had made at the start of the last compaction that was run to
+    /// reclaim space. `None` if that compaction failed, or if the disk has had free space since then.
     commits_at_compaction: Option<u64>,
 }
 
@@ -87,7 +87,7 @@ impl Control {
         NEVER
     }
 
-    /// Handles the result of salvage. `lost_slots` holds the slots that may have lost rows.
+    /// Handles the result of salvage. `affected_slots` holds the slots that may have lost rows.
     pub(super) fn on_salvaged(
         &mut self,
         context: &ControlContext,
@@ -134,7 +134,7 @@ impl Control {
         if ok_or_log(result, "reclaim the space of deleted data", effects).is_none() {
             self.maintenance.commits_at_compaction = None;
         }
-        // Pause for as long as the compaction took, to leave capacity for reads.
+        // Pause for as long as the compaction took, so that compactions leave disk bandwidth for reads.
         self.timers.schedule(Task::ReclaimSpace, context.now.mono + elapsed.max(CHECK_INTERVAL));
     }
 

@@ -66,7 +66,7 @@ use crate::topology::Topology;
 use crate::transition::Transition;
 use crate::wire::Malformed;
 
-/// The deadline of a task that runs only in response to an event.
+/// The deadline of a task that has nothing to do until an input schedules it again.
 const NEVER: MonoMicros = MonoMicros(u64::MAX);
 /// Polling interval of tasks that must wait until this node has checked its clock against its peers' clocks.
 const CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -86,7 +86,8 @@ pub struct Control {
     bootstrap: Option<BootstrapState>,
     /// `None` until the node belongs to a cluster.
     topology: Option<Box<Topology>>,
-    /// The current and future replicas of each slot. Empty until the node belongs to a cluster.
+    /// The replicas of each slot, including the nodes that will become replicas when the ring transition in
+    /// progress completes. Empty until the node belongs to a cluster.
     ring: Arc<Ring>,
     /// The members that the topology marks as expired.
     expired_members: BTreeSet<NodeId>,
@@ -94,6 +95,7 @@ pub struct Control {
     gossip: Option<Gossip>,
     /// The state of the other members after the last gossip round.
     peer_views: Vec<PeerView>,
+    /// Whether each peer is connected, is up, and has free disk space.
     peers: BTreeMap<NodeId, Peer>,
     /// The health of the store, and whether this node is shutting down, as last announced to peers.
     announced: (StoreHealth, bool),
@@ -140,6 +142,7 @@ impl Control {
         effects: &mut Vec<ControlEffect>,
     ) -> Control {
         let (node, actor, now) = (options.node, options.actor.current(), context.now.mono);
+        // If persisted state cannot be read, the error is logged, and the task starts without that state.
         let verified = load_meta(&store, META_VERIFIED, |bytes| {
             bytes.map_or(Ok(VerifiedTimes::default()), VerifiedTimes::decode)
         });
@@ -149,8 +152,8 @@ impl Control {
         let downtimes = ok_or_log(downtimes, "read member downtimes, so they restart from zero", effects);
         // A fallback delivers (*replays*) a row to the replica that missed it, and then deletes its own copy.
         // But if a second replica times out, the coordinator of the write may ask the fallback to store a
-        // hint for that replica too, and the fallback must still have the row at that time. It therefore
-        // waits for twice the request timeout before it replays the row.
+        // hint for that replica too, and the fallback must still have the row at that time. The fallback
+        // therefore waits for twice the request timeout before it replays the row.
         let replay_config =
             ReplayConfig { settle_delay: options.request_timeout * 2, ..ReplayConfig::new(node, actor) };
         let ring = Arc::new(Ring::empty());
@@ -168,6 +171,7 @@ impl Control {
             announced: (StoreHealth::of(&store), false),
             hints: HintedHandoff::new(replay_config, Arc::clone(&ring), now),
             hint_targets: HintTargetSet::default(),
+            // The actor ID changes on every start, so it also serves as the process ID.
             repair: Repair::new(
                 RepairConfig::new(node, actor, actor),
                 Arc::clone(&ring),

@@ -16,11 +16,12 @@ use crate::repair::{self, Repair};
 use crate::time::MonoMicros;
 use crate::wire::Malformed;
 
-/// If an anti-entropy step takes at least `THROTTLE_THRESHOLD`, its result is held back for `THROTTLE_FACTOR`
-/// times the step's duration. That delays the next step, so that large sessions leave CPU time for clients.
-/// The only step that can be slow is the one that updates the Merkle digests of the keys written since the
-/// last session, and the rate limit in [`Repair`] does not cover that work.
+/// If an anti-entropy step takes at least `THROTTLE_THRESHOLD`, its result is held back for the step's
+/// duration multiplied by this factor. That delays the next step, so that large sessions leave CPU time for
+/// clients. The only step that can be slow is the one that updates the Merkle digests of the keys written
+/// since the last session, and the rate limit in [`Repair`] does not cover that work.
 const THROTTLE_FACTOR: u32 = 4;
+/// An anti-entropy step that takes less time than this is not throttled.
 const THROTTLE_THRESHOLD: Duration = Duration::from_millis(2);
 /// The hint window (how long hints are kept for a node that is down) is capped at `tombstone-grace` divided
 /// by this number, because tombstone GC cannot remove tombstones that are newer than an undelivered hint.
@@ -66,9 +67,9 @@ impl Control {
         context.now.mono + self.hints.next_step_delay()
     }
 
-    /// Notifies this node's coordinators (one per worker) and its peers immediately when the set of nodes for
-    /// which this node holds hints changes. These nodes are the *hint targets*. Coordinators need to know
-    /// them for reads, because a hint target may have missed writes that this node has stored.
+    /// The *hint targets* are the nodes for which this node holds hints. If that set has changed, notifies
+    /// this node's coordinators (one per worker) and its peers immediately. Coordinators need to know the
+    /// hint targets for reads, because a hint target may have missed writes that this node has stored.
     fn announce_hint_targets(
         &mut self,
         context: &ControlContext,

@@ -1,6 +1,6 @@
-//! Ring transitions: drives [`Transition`](crate::transition::Transition), and runs [Paxos](crate::paxos), by
-//! which the owners agree on each step. The value that they agree on is a [`Plan`], which consists of the
-//! layout of the ring and the transition in progress, if there is one.
+//! Ring transitions: drives [`Transition`](crate::transition::Transition), and runs [Paxos](crate::paxos).
+//! The owners use Paxos to agree on each step of a transition. The value that they agree on is a [`Plan`],
+//! which consists of the layout of the ring and the transition in progress, if there is one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::wire::Malformed;
 
 /// How often this node checks whether a ring transition must start or advance.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout of a proposal, after which another node may propose.
+/// How long this node waits for Paxos to decide its proposal. After that, another node may make a proposal.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum interval between log messages about failed proposals.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);

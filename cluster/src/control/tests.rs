@@ -11,6 +11,7 @@ use crate::message::ClockReading;
 use crate::time::Now;
 use crate::topology::{Endpoint, Member};
 
+/// The wall-clock time at the start of each test.
 const WALL_MS: u64 = 1_000_000;
 
 struct Node {
@@ -22,7 +23,8 @@ struct Node {
     emitted: Vec<ControlEffect>,
 }
 
-/// A simulated cluster of two nodes, in which messages are delivered instantly.
+/// A simulated cluster of two nodes, in which messages are delivered instantly. The nodes at the indexes 0
+/// and 1 have the IDs 1 and 2.
 struct World {
     nodes: [Node; 2],
     now_ms: u64,
@@ -99,6 +101,7 @@ impl World {
         world
     }
 
+    /// Passes `input` to a node, and immediately executes the resulting messages and storage jobs.
     fn deliver(&mut self, node_index: usize, input: ControlInput) {
         self.steps += 1;
         let mut effects = Vec::new();
@@ -139,6 +142,7 @@ impl World {
         }
     }
 
+    /// Writes `key` directly to the store of one node, so that the other node lacks it.
     fn set(&self, node_index: usize, key: &str) {
         let store = &self.nodes[node_index].store;
         let mut batch = store.batch();

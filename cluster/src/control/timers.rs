@@ -9,8 +9,8 @@ use crate::time::MonoMicros;
 /// a single run.
 const BATCH_WINDOW: Duration = Duration::from_millis(2);
 /// Minimum delay between two runs of a task. Without it, a task that is always due would run in an endless
-/// loop, because the control plane runs tasks until none is due, and its value of the current time does not
-/// change meanwhile.
+/// loop, because one step of the control plane runs tasks until none is due, and uses the same value of the
+/// current time throughout.
 const RESCHEDULE_DELAY_MIN: Duration = Duration::from_millis(1);
 
 /// A background task of the control plane.
@@ -22,11 +22,14 @@ pub(super) enum Task {
     /// so this one runs before the tasks below, which rely on the clock.
     Clocks,
     Gossip,
+    /// Delivers and expires hints.
     Hints,
+    /// Anti-entropy.
     Repair,
     /// Anti-entropy is throttled by delaying the results of its storage jobs. This task delivers those
     /// results once the delay has passed.
     ThrottledRepair,
+    /// The expiry sweeper.
     Sweep,
     Evict,
     TombstoneGc,

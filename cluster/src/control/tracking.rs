@@ -5,10 +5,11 @@
 //! replicas, so the poll finds it as long as one replica of that majority answers. Members report every new
 //! row, whether it arrived by a write, by a repair or by hinted handoff.
 //!
-//! A member that is considered up but does not reply in time may have unreported changes. In that case all
-//! cache entries are invalidated, and clients may cache nothing until the member replies or is considered
-//! down. Therefore no cache entry stays outdated for longer than the *staleness bound*
-//! ([`tracking_staleness`](super::ControlSettings::tracking_staleness)), even if messages are lost.
+//! If a member is considered up but does not reply in time, it may have changes that this node does not know
+//! about. In that case all cache entries are invalidated, and clients must not cache anything until the
+//! member replies or is considered down. Therefore no cache entry stays outdated for longer than the
+//! *staleness bound* ([`tracking_staleness`](super::ControlSettings::tracking_staleness)), even if messages
+//! are lost.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,7 +26,7 @@ use crate::tracking::WriteNotifications;
 /// The poll interval is the staleness bound divided by this number.
 const POLLS_PER_STALENESS_BOUND: u32 = 20;
 
-/// State of the polling for changed keys. See the [module](self).
+/// State of the task that polls for changed keys. See the [module documentation](self).
 #[derive(Debug, Default)]
 pub(super) struct Tracking {
     is_enabled: bool,
@@ -117,9 +118,9 @@ impl Control {
         now + poll_interval
     }
 
-    /// Replies to a member's poll with the local changes from sequence number `since` on. Sequence numbers
-    /// are valid only within one process, so if this node has restarted and `process` refers to its previous
-    /// process, the reply says that any key may have changed.
+    /// Replies to a member's poll with the local changes starting at sequence number `first_change`. Sequence
+    /// numbers are valid only within one process, so if this node has restarted and `process_id` refers to
+    /// its previous process, the reply says that any key may have changed.
     pub(super) fn on_changes_request(
         &self,
         from: NodeId,

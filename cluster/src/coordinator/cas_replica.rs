@@ -18,10 +18,10 @@ use crate::message::{CasMode, Message, Reason, RequestId};
 use crate::node::NodeId;
 use crate::time::Now;
 
-/// Each request ID contains a tag, called `round` in the code, that identifies a step of the operation (see
-/// [`OpId::request`]). This is the tag of the local read.
+/// Each request ID contains a *round* number, which identifies a step of the operation (see
+/// [`OpId::request`]). This is the round of the local read.
 const READING: u8 = 1;
-/// The tag of the local write.
+/// The round of the local write.
 const STORING: u8 = 2;
 
 impl Coordinator {
@@ -119,7 +119,7 @@ impl Coordinator {
                 };
                 self.drive(shell, now, op, |operation, cx| operation.on_response(cx, decision));
             }
-            // This decision is a duplicate. The reply to the original is sent once the row is stored.
+            // This decision is a duplicate. The reply to the first copy is sent once the row is stored.
             Some(Phase::Storing) => {}
             // The row can no longer be committed: this node has dropped it, for example after a timeout, and
             // may have accepted another row since.
@@ -140,7 +140,7 @@ enum Comparison {
     AlreadyStored,
     /// The row cannot be accepted, for example because the record has a different digest.
     Conflict,
-    /// A transaction on the key is in doubt on this node.
+    /// This node has prepared a transaction on the key, and cannot currently learn its outcome.
     InDoubt,
     /// The result is not known yet: the comparison waits for the lock or for a disk read.
     Pending,
@@ -151,8 +151,8 @@ enum Comparison {
 pub(super) struct CasCondition {
     /// The version of the proposed row.
     version: Version,
-    /// When the RMW was requested. After a failover, replicas reject the old primary's RMWs that were
-    /// requested up to a certain time.
+    /// When the RMW was requested. After a failover, replicas reject every RMW of the old primary that was
+    /// requested no later than the RMW that failed over.
     requested_at: Hlc,
     /// The expected digest: that of the record from which the primary computed the row.
     expected_digest: u64,
@@ -173,7 +173,8 @@ impl CasCondition {
         CasCondition { version, requested_at, expected_digest, quorum_mode, is_newer_than_in_doubt: false }
     }
 
-    /// Compares the local record with the request that arrived over `link`.
+    /// Checks the preconditions of the request that arrived over `link`: that no failover or transaction
+    /// blocks the key, and that the local record has the expected digest.
     fn check(&mut self, cx: &mut Context<'_>, link: LinkId) -> Comparison {
         let (key_hash, requested_at) = (cx.key.hash64(), self.requested_at);
         if cx.shell.is_fenced_by_failover(key_hash, requested_at) {
@@ -209,7 +210,7 @@ pub(super) fn reply_after_write(request: RequestId, content: &Content) -> Messag
     }
 }
 
-/// The reply when the comparison has shown that the row must not be stored, or is stored already.
+/// The reply if the row is not written, because the comparison has failed or the row is already stored.
 fn reply_without_write(request: RequestId, comparison: Comparison) -> Message<'static> {
     match comparison {
         Comparison::AlreadyStored => Message::Applied { request },
@@ -231,7 +232,7 @@ enum Phase {
 enum OwnedBody {
     String(Bytes, Option<StringEncoding>),
     Siblings(Version, Bytes),
-    /// A tombstone or a counter, which borrows no bytes.
+    /// A tombstone or a counter. These bodies do not borrow from the message, so nothing needs to be copied.
     Fixed(Body<'static>),
 }
 

@@ -37,16 +37,16 @@ pub struct CoordinatorConfig {
     pub process: u64,
     /// The actor ID under which this node writes its counter and sibling cells. It must change whenever the
     /// node restarts and may have lost rows (after an unclean stop without `appendfsync always`, or after the
-    /// loss of a disk). Otherwise the node would compute the next row of its cell from incomplete data. That
-    /// row would replace the lost one on the other replicas, and increments or siblings would disappear. The
-    /// ID must not be 0, which is reserved for writes without a causal context
+    /// loss of a disk). Otherwise the node would compute the next row of its cell from incomplete data. On
+    /// the other replicas, the new row would replace the row that this node has lost, and increments or
+    /// siblings would disappear. The ID must not be 0, which is reserved for writes without a causal context
     /// ([`gyre_storage::siblings::PLAIN`]).
     pub actor: Actor,
     /// The *writer ID*, shared by all workers of the node. It identifies this node as the author of the list
     /// elements that it pushes, and of the increments that it commits by compare-and-set or in a transaction.
     ///
-    /// The ID changes after every start, and after every read-modify-write (RMW) whose row may be stored on
-    /// other replicas but not locally. The reason is that a [trim
+    /// The ID changes after every start, and whenever a read-modify-write (RMW) may have stored its row on
+    /// other replicas but not on this node. The reason is that a [trim
     /// watermark](gyre_storage::Elements::list_watermark_after_pop) removes all elements with a given writer
     /// ID up to a position. If this node kept its ID, a later pop could therefore also remove an element that
     /// only other replicas have, and that no client has popped.
@@ -130,9 +130,9 @@ pub(crate) struct Environment {
 /// The minimum delay before a slow read is *hedged*, that is, sent to one more replica. Even a prompt reply
 /// may wait for the next event-loop iteration, and that alone should not trigger a hedged read.
 const HEDGE_DELAY_US_MIN: u64 = 2_000;
-/// The maximum delay of a hedged read: a node that takes this long is stuck.
+/// The maximum delay before a read is hedged: a replica that takes this long to reply is assumed to be stuck.
 const HEDGE_DELAY_US_MAX: u64 = 500_000;
-/// The delay of a hedged read while there are too few latency samples.
+/// The delay before a read is hedged, as long as there are too few latency samples to compute a percentile.
 const HEDGE_DELAY_US_DEFAULT: u64 = 50_000;
 
 impl Environment {
@@ -205,8 +205,8 @@ impl Environment {
     }
 
     /// The timestamp that records when an operation that starts now was requested. It precedes every version
-    /// that the operation assigns. Until the clock has been checked against the peers' clocks, the result is
-    /// a time far in the past.
+    /// that the operation assigns. Until the clock has been checked against the peers' clocks, the wall clock
+    /// is not used, and the result is the HLC's last value, which may be far in the past.
     pub(crate) fn request_timestamp(&self, now: Now) -> Hlc {
         if self.clock.is_trusted() { self.stamp(now).hlc } else { self.clock.now() }
     }
@@ -223,7 +223,7 @@ impl Environment {
         self.stamp(now)
     }
 
-    /// See [`HybridClock::stamp_after`].
+    /// A new version that is greater than `newest_read`. See [`HybridClock::stamp_after`].
     pub(crate) fn stamp_after(&self, now: Now, seen: Version) -> Version {
         self.clock.stamp_after(now, self.config.node.0, seen)
     }
@@ -257,8 +257,8 @@ impl<'a> Context<'a> {
     }
 
     /// Reads the key from the local store, as part of a read at `level`. Returns `None` if the record is not
-    /// available yet. It then arrives later, in a response that carries `round`, a tag by which the operation
-    /// recognizes the request (see [`OpId::request`]).
+    /// available yet. The record then arrives later, in a response that carries `round`, the number by which
+    /// the operation recognizes the request (see [`OpId::request`]).
     pub(crate) fn read_local(
         &mut self,
         round: u8,
@@ -278,7 +278,8 @@ impl<'a> Context<'a> {
         self.env.is_alive(node) && self.shell.send(node, message)
     }
 
-    /// Schedules a call of [`on_slow`](super::operation::Operation::on_slow) in a few milliseconds.
+    /// Schedules a call of [`on_slow`](super::operation::Operation::on_slow) in a few milliseconds, so that a
+    /// waiting operation can check its state again.
     pub(crate) fn poll_soon(&mut self) {
         self.env.timers.polls.push_back((self.now.mono, self.op));
     }

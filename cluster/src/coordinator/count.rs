@@ -31,7 +31,7 @@ pub(crate) struct CountOp {
     /// The slots whose counts have yet to be requested, for the first time or after a failure.
     remaining: SlotSet,
     /// Outstanding requests: the node, the request's number (see `round`) and the slots. A node can appear
-    /// more than once, because it may also be asked about the slots of another node that has failed.
+    /// more than once, because the slots of a node that has failed are reassigned to other nodes.
     outstanding: Vec<(NodeId, u8, SlotSet)>,
     /// The number of the latest request. Each request gets a new number, which is part of its request ID, so
     /// that a reply can be matched to its request.
@@ -99,6 +99,7 @@ impl CountOp {
 
 impl Operation for CountOp {
     fn start(&mut self, cx: &mut Context<'_>) -> Action {
+        // Counting may have to scan the store, so it uses the timeout of scans, which is longer.
         cx.deadline = cx.env.timers.scans.start(cx.now.mono, cx.op);
         self.advance(cx)
     }

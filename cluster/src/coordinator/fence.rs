@@ -20,17 +20,19 @@ use crate::time::MonoMicros;
 /// The delay before an announcement that could not be sent is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The epochs by whose rings this worker and its peers' workers route requests. See the [module](self).
+/// Tracks which epoch's ring this worker and each peer worker use to route requests. See the [module
+/// documentation](self).
 #[derive(Debug, Default)]
 pub(crate) struct Routing {
     /// Every operation in flight began in this epoch or a later one.
     routed_epoch: u64,
     /// The generation (sequence number) of the last operation that began before the current epoch.
     last_old_generation: u32,
-    /// The peers to which `routed_epoch` has yet to be announced, and the time of the next attempt.
+    /// The peers to which `oldest_active_epoch` has yet to be announced.
     peers_to_notify: Vec<NodeId>,
+    /// The time of the next attempt to announce the epoch.
     retry_at: MonoMicros,
-    /// The epochs that peer workers have announced, sorted by the link that carries their requests.
+    /// For each inbound link, the epoch that the peer worker at its other end has announced. Sorted by link.
     announced: Vec<(LinkId, u64)>,
 }
 
@@ -44,8 +46,8 @@ impl Coordinator {
         self.routing = Routing { routed_epoch: epoch, ..Routing::default() };
     }
 
-    /// Installs a new ring, which has been in use for routing since the epoch `routed_since`. Operations in
-    /// flight keep their replicas.
+    /// Installs a new ring. `ring_epoch` is the epoch in which that ring took effect for routing requests.
+    /// Operations in flight keep their replicas.
     pub fn set_ring(&mut self, ring: Arc<Ring>, routed_since: u64) {
         let former = std::mem::replace(&mut self.env.ring, ring);
         self.env.update_live();
@@ -78,7 +80,7 @@ impl Coordinator {
         !self.env.config.transactions.has_intent_before(epoch)
     }
 
-    /// Forgets `link`, an inbound link that the peer has closed.
+    /// Forgets the epoch that was announced on `link`, an inbound link that the peer has closed.
     pub fn link_closed(&mut self, link: LinkId) {
         self.routing.announced.retain(|&(known_link, _)| known_link != link);
     }

@@ -1,5 +1,5 @@
 //! `FLUSHDB` and `FLUSHALL`. The coordinator stores a *flush version* on every member. All rows up to that
-//! version count as deleted, so no key needs to be written.
+//! version count as deleted, so the keys need no individual tombstones.
 //!
 //! 1. The coordinator reads the clock of every live member and advances its own past them, so that the flush
 //!    version is later than every write acknowledged before the command.
@@ -53,6 +53,7 @@ impl Coordinator {
     }
 }
 
+/// The state of the request that a member was sent in the current phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum MemberProgress {
     Pending,
@@ -60,15 +61,17 @@ enum MemberProgress {
     Failed,
 }
 
-/// The two phases of a flush. Each request ID is tagged with its phase.
+/// The first phase of a flush. Each request ID contains the number of its phase, so that late replies to an
+/// earlier phase can be recognized.
 const READING_CLOCKS: u8 = 1;
+/// The second phase, which stores the flush version.
 const FLUSHING: u8 = 2;
 
 #[derive(Debug)]
 pub(crate) struct FlushOp {
     databases: DatabaseRange,
     level: Consistency,
-    /// The current phase: `READING_CLOCKS` or `FLUSHING`.
+    /// The current phase: `PHASE_READ_CLOCKS` or `PHASE_STORE_VERSION`.
     round: u8,
     /// How many members must complete each phase.
     needed: usize,
@@ -120,7 +123,7 @@ impl FlushOp {
 
     fn send_flush_version(&mut self, cx: &mut Context<'_>) {
         self.round = FLUSHING;
-        // Reading a clock is fast, but storing a flush version may be slow.
+        // Storing a flush version may be slow, so this phase uses the timeout of scans, which is longer.
         cx.deadline = cx.env.timers.scans.start(cx.now.mono, cx.op);
         let (databases, version, request) = (self.databases, cx.env.stamp(cx.now), cx.op.request(FLUSHING));
         self.flush_version = version;
@@ -141,7 +144,7 @@ impl FlushOp {
 }
 
 impl Operation for FlushOp {
-    /// Requests the time from every member's clock, unless too few members are alive.
+    /// Asks every member for the time on its clock. Fails immediately if too few members are alive.
     fn start(&mut self, cx: &mut Context<'_>) -> Action {
         if !cx.env.clock.is_trusted() {
             return Action::fail(Failure::ClockUnverified);

@@ -1,11 +1,11 @@
 //! Read-modify-writes (RMWs) that this node has forwarded to their primary.
 //!
 //! If the primary rejects the request or becomes unresponsive ([`super::peers`]), another replica may act as
-//! primary ([`super::primary`]). An increment that may have been applied is never sent to another node: its
-//! client learns that the outcome is unknown. A forwarded RMW carries a deadline, so that it is not applied
-//! much later, when a paused primary resumes or a network partition heals. If the link to the primary breaks,
-//! the RMWs in flight are not sent to another replica, because one of them may have crashed the primary and
-//! would crash that replica too.
+//! primary ([`super::primary`]). However, an increment that may have been applied is never sent to another
+//! node. Its client is told that the outcome is unknown. A forwarded RMW carries a deadline, because it could
+//! otherwise be applied much later, when a paused primary resumes or a network partition heals. If the link
+//! to the primary breaks, the RMWs in flight are not sent to another replica, because one of them may have
+//! crashed the primary and would crash that replica too.
 
 use gyre_storage::{Hlc, UnixMillis};
 
@@ -54,7 +54,7 @@ pub(crate) struct Forwarder {
     pub(crate) may_fail_over: bool,
 }
 
-/// An RMW that runs on another node.
+/// The operation that waits for the result of an RMW that this node has forwarded to the key's primary.
 #[derive(Debug)]
 pub(crate) struct ForwardOp {
     primary: NodeId,
@@ -74,8 +74,8 @@ pub(crate) struct ForwardOp {
 
 impl ForwardOp {
     /// Creates the operation that waits for the result of `rmw`, which is being forwarded to `primary`.
-    /// `previous_attempt` tells what happened if the RMW was sent to another node first. `needed` is the
-    /// number of replicas that must store the RMW's row.
+    /// `previous_attempt` tells what happened if the RMW was sent to another node first. `replicas_needed` is
+    /// the number of replicas that must store the RMW's row.
     pub(crate) fn new(
         primary: NodeId,
         needed: usize,
@@ -104,7 +104,8 @@ impl ForwardOp {
         }
     }
 
-    /// Fails the operation after the current primary has rejected it for `reason`.
+    /// Fails the operation after the current primary has rejected it for `reason`. If a previous primary may
+    /// have applied the RMW, the outcome is unknown, so the client gets a timeout instead.
     fn fail(&self, reason: Reason) -> Action {
         if self.may_have_been_applied {
             Action::time_out(self.needed, 0)
@@ -142,7 +143,8 @@ impl Operation for ForwardOp {
         }
     }
 
-    /// The RMW may have been applied, and its outcome will remain unknown.
+    /// Reports a timeout: the primary may have applied the RMW, and this node will never learn whether it
+    /// did.
     fn on_deadline(&mut self, _: &mut Context<'_>) -> Action {
         Action::time_out(self.needed, 0)
     }
@@ -201,9 +203,10 @@ pub(crate) fn reply_message(
         Outcome::Failed(Failure::Overloaded) => Reason::Overloaded,
         Outcome::Failed(Failure::LargeCollection) => Reason::LargeCollection,
         Outcome::Failed(Failure::InDoubt) => Reason::InDoubt,
-        // Nothing was applied, and the condition is transient.
+        // These failures are transient, and nothing was applied. `NotReplica` tells the forwarding node that
+        // it may retry the RMW on another replica.
         Outcome::Failed(Failure::ClockUnverified | Failure::NoPrimary) => Reason::NotReplica,
-        other => unreachable!("a read-modify-write does not end in {other:?}"),
+        other => unreachable!("unexpected outcome of a read-modify-write: {other:?}"),
     };
     Message::Failed { request, reason }
 }

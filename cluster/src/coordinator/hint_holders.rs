@@ -3,14 +3,15 @@
 //!
 //! While a replica was down, fallbacks replaced it, and a write may have been acknowledged by fallbacks
 //! alone. A replica that has not received all its hints is therefore *stale*: its reply to a read counts
-//! toward the quorum only if its *hint holders* have replied too. In this module, those are the nodes that
-//! store hints for it and are not themselves replicas of the key. Usually enough other replicas are
-//! available, and the read contacts neither the stale replica nor its hint holders.
+//! toward the quorum only if its *hint holders* have replied too. In this module, that term means the nodes
+//! that store hints for the stale replica and are not themselves replicas of the key. Usually enough other
+//! replicas are available, and the read contacts neither the stale replica nor its hint holders.
 //!
 //! The *target* of a hint is the replica that has missed the write. Gossip reports which nodes hold hints for
-//! which targets ([`HintTargetSet`]), but with a delay. For a short time after a node returns, every other
-//! node is therefore assumed to hold hints for it. If this node had no live peers and then reaches one, it
-//! was probably cut off itself, so it too is treated as a node that has returned.
+//! which targets ([`HintTargetSet`]), but with a delay. For a short time after a node *returns* (becomes
+//! reachable again or restarts), every other node is therefore assumed to hold hints for it. If the local
+//! node had no live peers and then reaches one, the local node was probably the one that was cut off, so it
+//! is also treated as a node that has returned.
 
 use std::time::Duration;
 
@@ -33,13 +34,13 @@ const GOSSIP_DELAY_MAX: Duration = Duration::from_secs(3);
 /// hold hints for the key.
 const FALLBACKS_MAX: usize = 8;
 
-/// A worker's view of the hint holders. Almost always empty.
+/// A worker's view of the hint holders. Both lists are empty unless a node has recently been down.
 #[derive(Debug, Default)]
 pub(crate) struct HintHolders {
     /// Each hint holder and the targets that it has announced.
     known: Vec<(NodeId, HintTargetSet)>,
     /// The nodes that returned recently, each with the time of its return. That time is `None` until the next
-    /// call of `expire` fills it in.
+    /// call of `forget_old_returns` fills it in.
     returned: Vec<(NodeId, Option<MonoMicros>)>,
 }
 
@@ -50,8 +51,8 @@ impl HintHolders {
         self.returned.push((node, None));
     }
 
-    /// Removes the entries of `returned` that are older than `GOSSIP_DELAY_MAX`. Cheap unless a node has
-    /// returned recently.
+    /// Removes the entries of `returned_nodes` that are older than `GOSSIP_DELAY_MAX`. Cheap unless a node
+    /// has returned recently.
     pub(crate) fn expire(&mut self, now: MonoMicros) {
         self.returned.retain_mut(|(_, since)| now.since(*since.get_or_insert(now)) < GOSSIP_DELAY_MAX);
     }

@@ -16,17 +16,18 @@ use crate::time::MonoMicros;
 
 /// The sampling ratio: one request in this many is counted. Must be a power of two.
 const SAMPLE_RATIO: u64 = 16;
+/// The maximum number of keys that are tracked in one window.
 const KEYS_MAX: usize = 128;
 /// The length of a time window. Counting starts from zero in each window.
 const WINDOW: Duration = Duration::from_secs(10);
 
-/// A frequently accessed key, with its rates in requests per second.
+/// A frequently accessed key, with its estimated request rates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HotKey {
     pub db: u8,
     pub key: Vec<u8>,
     pub reads: u64,
-    /// Includes read-modify-writes.
+    /// The rate of all writes, including read-modify-writes.
     pub writes: u64,
 }
 
@@ -35,7 +36,7 @@ pub(crate) struct HotKeys {
     /// The counts of the current window.
     current: Vec<TrackedKey>,
     window_start: MonoMicros,
-    /// The counts of the previous window, and its duration.
+    /// The counts of the previous window.
     previous: Vec<TrackedKey>,
     previous_duration: Duration,
     /// The state of the random number generator that chooses the sampled requests.
@@ -48,7 +49,7 @@ struct TrackedKey {
     key: KeyBuf,
     reads: u32,
     writes: u32,
-    /// The key's count plus the weight inherited from the key that it replaced.
+    /// The number of sampled requests for this key, plus the weight inherited from the key that it replaced.
     weight: u32,
 }
 
@@ -94,6 +95,7 @@ impl HotKeys {
         }
     }
 
+    /// Starts a new window if the current one has ended.
     fn rotate_window(&mut self, now: MonoMicros) {
         let elapsed = now.since(self.window_start);
         if elapsed >= WINDOW {
@@ -135,8 +137,9 @@ impl Coordinator {
 mod tests {
     use super::*;
 
-    /// Simulates `requests` requests. Every tenth reads one hot key, and every twentieth writes a second hot
-    /// key. Each of the remaining requests reads a key that is used only once.
+    /// Simulates `request_count` requests, ten microseconds apart. Every tenth request reads one hot key, and
+    /// every twentieth request writes a second hot key. Each of the remaining requests reads a key that is
+    /// used only once.
     fn send_requests(hot: &mut HotKeys, from: MonoMicros, requests: u64) {
         for number in 0..requests {
             let name = match number % 20 {

@@ -1,12 +1,12 @@
-//! The ledger: it records how many replicas have acknowledged each write whose client got its reply before
-//! all replicas had responded. `WAIT` relies on these counts.
+//! The *ledger* of write acknowledgments, which `WAIT` relies on. A client often gets the reply to a write
+//! before all replicas have responded. The ledger records how many replicas have acknowledged such a write.
 //!
 //! Each such write gets a numbered entry, and the [`Receipt`] that is reported with the write's outcome
 //! contains that number. An entry is *open* while its operation still collects acknowledgments in the
 //! background, and during that time the entry refers to the operation. Once the operation ends, the entry is
 //! *closed*, and only its final count remains.
 //!
-//! The ledger has two parts. The *window* stores one item for each entry, from the oldest open entry to the
+//! The ledger has two parts. The *window* stores entries individually, from the oldest open entry to the
 //! newest entry. Older entries are run-length encoded: consecutive entries with the same count form one
 //! *run*, so the whole history of a healthy cluster is a single run. Both parts are limited in size. When a
 //! limit is reached, the ledger may report too few acknowledgments for old writes, but never too many.
@@ -30,18 +30,19 @@ const RUNS_MAX: usize = 1 << 14;
 struct Entry {
     /// The operation that is collecting the acknowledgments; `None` once the entry is closed.
     op: Option<OpId>,
+    /// The number of acknowledgments when the entry was opened, or the final number once it is closed.
     acked: u8,
 }
 
 /// Consecutive closed entries, each of which ended with at least `acked` acknowledgments. A run extends from
-/// entry number `first` to the start of the next run or of the window.
+/// the entry numbered `first_entry` to the start of the next run or of the window.
 #[derive(Clone, Copy, Debug)]
 struct Run {
     first: u64,
     acked: u8,
 }
 
-/// See the [module](self).
+/// The acknowledgment counts of one worker's writes. See the [module documentation](self).
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     /// All entries before the window, in order.
@@ -62,7 +63,8 @@ impl Ledger {
         self.end() - 1
     }
 
-    /// Makes the count of entry `number` final. Does nothing if the entry has left the window.
+    /// Closes entry `number` with the final count `acked`, unless its count is already higher. Does nothing
+    /// if the entry has left the window.
     fn close(&mut self, number: u64, acked: u8) {
         let index = number.checked_sub(self.window_start).and_then(|index| usize::try_from(index).ok());
         let Some(entry) = index.and_then(|index| self.window.get_mut(index)) else { return };
@@ -86,7 +88,7 @@ impl Ledger {
         self.runs.push_back(run);
     }
 
-    /// The number of the next entry.
+    /// The number that the next new entry will get.
     fn end(&self) -> u64 {
         self.window_start + self.window.len() as u64
     }
@@ -112,15 +114,15 @@ impl Ledger {
 }
 
 impl Coordinator {
-    /// Returns a copy of `receipt` with the current number of acknowledgments. That number never decreases. A
-    /// receipt from another ledger, such as one from before a restart, keeps its count, and that count
-    /// becomes final.
+    /// Returns a copy of `receipt` with the current number of acknowledgments. That number never decreases.
+    /// If the receipt was issued by another ledger, for example before a restart, the copy has the same
+    /// count, marked as final.
     #[must_use]
     pub fn refresh_receipt(&self, receipt: Receipt) -> Receipt {
         let current_count = |op| {
             let in_flight =
                 self.operations.get(op).expect("an entry is closed when its operation is removed");
-            ack_count(&in_flight.operation).expect("an operation with an entry has written")
+            ack_count(&in_flight.operation).expect("ledger entry for an operation without rows")
         };
         let range = receipt.pending.filter(|range| range.ledger == self.ledger_id());
         match range.and_then(|range| self.ledger.lowest_count(range.first, range.last, current_count)) {
@@ -154,7 +156,7 @@ impl Coordinator {
     /// Closes ledger entry `number` with the final acknowledgment count of `operation`, which is being
     /// removed.
     pub(super) fn close_ledger_entry(&mut self, number: u64, operation: &AnyOperation) {
-        self.ledger.close(number, ack_count(operation).expect("an operation with an entry has written"));
+        self.ledger.close(number, ack_count(operation).expect("ledger entry for an operation without rows"));
     }
 }
 
@@ -162,7 +164,8 @@ fn ack_count(operation: &AnyOperation) -> Option<u8> {
     operation.acknowledged().map(|acked| u8::try_from(acked).unwrap_or(u8::MAX))
 }
 
-/// The receipt to report with `outcome`, given the `receipt` that was issued to the operation.
+/// The receipt to report with `outcome`, given the `receipt` that was issued to the operation. An operation
+/// that was rejected or has failed reports none, except after a timeout, when its write may have been stored.
 pub(super) fn receipt_for(outcome: &Outcome, receipt: Option<Receipt>) -> Option<Receipt> {
     match outcome {
         Outcome::Failed(Failure::Timeout { .. }) => receipt.or(Some(Receipt::UNKNOWN)),

@@ -33,13 +33,14 @@ impl LockRequest {
 pub enum WaitPolicy {
     /// The request may wait behind any other, because the operation holds no other lock.
     Any,
-    /// The request may wait only behind requests of equal or lower priority. This is for an operation that
-    /// holds locks on other keys, or for a compare-and-set on a replica, whose primary holds locks for the
-    /// same key on other nodes.
+    /// The request may wait only behind requests of equal or lower priority. This policy is for an operation
+    /// that holds locks on other keys. A compare-and-set on a replica also uses it, because the primary holds
+    /// locks for the same key on other nodes.
     LowerPriority,
     /// Like `LowerPriority`, but the request may also wait if the holder and all waiters come from the same
-    /// node as the request itself. That node has already finished those earlier operations, so they are about
-    /// to release the lock.
+    /// node as the request itself. Only a transaction uses this policy. Its coordinator locked the same keys
+    /// locally before sending the request, so its earlier operations on those keys have already been decided,
+    /// and are about to release the lock.
     LowerPriorityOrSameNode,
 }
 
@@ -52,7 +53,8 @@ pub enum LockResult {
     /// [`Coordinator::on_locked`](super::Coordinator::on_locked) when it grants the lock, even if the
     /// operation has ended by then.
     Queued,
-    /// A holder or waiter has higher priority. The request is not queued.
+    /// The lock is taken, and the request's [`WaitPolicy`] does not let it wait, because the holder or a
+    /// waiter has higher priority. The request is not queued.
     Rejected,
 }
 
@@ -114,7 +116,7 @@ mod tests {
         assert_eq!(
             key.queue(request(6, 1, WaitPolicy::LowerPriorityOrSameNode), 'b'),
             LockResult::Queued,
-            "the holder is an operation that the same node has already finished"
+            "the request may wait because the holder comes from the same node"
         );
         assert_eq!(
             key.queue(request(7, 2, WaitPolicy::Any), 'c'),

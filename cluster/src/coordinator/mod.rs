@@ -3,8 +3,8 @@
 //!
 //! Each worker thread has one coordinator, which is a sans-I/O state machine. Its I/O is performed by a
 //! *shell*. Each method of the coordinator takes the shell, the time and one input, passes the resulting
-//! effects to the shell, and returns immediately. The coordinator never blocks, reads a clock or opens a
-//! socket.
+//! effects to the shell, and returns immediately. The coordinator never blocks, never reads the system time,
+//! and never opens a socket.
 //!
 //! | file | contents |
 //! |---|---|
@@ -13,7 +13,7 @@
 //! | `rmw/cas_primary`, `cas_replica` | the compare-and-set that serializes RMWs: primary side and replica side |
 //! | `transaction` | atomic commit of several keys |
 //! | `serve` | serving the requests of other coordinators |
-//! | `rmw/group` | group commit of the RMWs that wait for one key |
+//! | `rmw/group` | group commit of the RMWs that wait for the same key's lock |
 //! | `scan`, `count`, `flush`, `inspect`, `replay`, `restore`, `rpc` | less frequent operations |
 //! | `operation` | the lifecycle of operations |
 //! | `peers`, `replicas`, `hint_holders` | peer liveness; replica selection; reads during hinted handoff |
@@ -32,8 +32,8 @@
 //!    ([`on_local_record`](Coordinator::on_local_record), [`on_scanned`](Coordinator::on_scanned),
 //!    [`on_counted`](Coordinator::on_counted)) and granted locks ([`on_locked`](Coordinator::on_locked)).
 //! 2. It commits the batch of rows that were passed to [`Shell::apply`], then calls
-//!    [`on_applied`](Coordinator::on_applied) with the [`Ticket`] of each row in the batch. A ticket
-//!    identifies the request that the coordinator made to the shell.
+//!    [`on_applied`](Coordinator::on_applied) with the [`Ticket`] of each row in the batch. The coordinator
+//!    attaches a ticket to each request that it makes to the shell, in order to recognize the result.
 //! 3. It flushes peer and client connections, then sleeps until the next input or
 //!    [`next_deadline`](Coordinator::next_deadline).
 //!
@@ -103,7 +103,7 @@ use crate::outcome::Failure;
 use crate::ring::Ring;
 use crate::time::{MonoMicros, Now};
 
-/// The coordinator of one worker. See the [module](self) for how it is driven.
+/// The coordinator of one worker. The [module documentation](self) explains how to drive it.
 pub struct Coordinator {
     env: Environment,
     operations: Operations,
@@ -141,6 +141,7 @@ impl Coordinator {
             Message::Applied { request } => (request, Content::Applied),
             Message::Superseded { request, by_rmw } => (request, Content::Superseded { by_rmw }),
             Message::Conflict { request } => (request, Content::Conflict),
+            // The operation has already ended, so tell the replica to abort the row that it has prepared.
             Message::CasPrepared { request, prepared_id }
                 if self.operations.get(OpId::of_request(request).0).is_none() =>
             {
@@ -194,9 +195,9 @@ impl Coordinator {
         self.on_store_result(shell, now, ticket, stored.map(|()| Content::Applied));
     }
 
-    /// Like [`on_applied`](Coordinator::on_applied), for a row with a string value or a tombstone that was
-    /// committed but may be superseded: an RMW with a later version, finished or in progress, may have read
-    /// the key without seeing this row.
+    /// Like [`on_applied`](Coordinator::on_applied), for a row that was committed but may be superseded. The
+    /// row holds a string value or a tombstone, and an RMW with a later version, whether finished or still in
+    /// progress, may have read the key without seeing the row.
     pub fn on_applied_superseded(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket) {
         self.on_store_result(shell, now, ticket, Ok(Content::Superseded { by_rmw: true }));
     }
@@ -291,9 +292,9 @@ impl Coordinator {
         self.drive(shell, now, op, |operation, cx| operation.on_response(cx, response));
     }
 
-    /// Restarts the timeout of `request`, counting from `at`. The caller passes either the time at which the
-    /// transfer of a large request or reply last made progress, or the time at which the peer reported that
-    /// it was still processing the request.
+    /// Restarts the timeout of `request`, counting from `last_progress_at`. That is either the time at which
+    /// the transfer of a large request or reply last made progress, or the time at which the peer reported
+    /// that it was still processing the request.
     pub fn extend_deadline(&mut self, request: RequestId, at: MonoMicros) {
         let (op, _) = OpId::of_request(request);
         let deadline = at + self.env.config.timeout;
@@ -318,7 +319,8 @@ impl Coordinator {
         self.announce_epoch(shell, now.mono);
     }
 
-    /// The next operation whose timer has fired.
+    /// Removes the next timer that is due, and returns its operation and its kind. Skips the timers of
+    /// deadlines that have since been postponed.
     fn next_due(&mut self, now: Now) -> Option<(OpId, TimerKind)> {
         let (operations, timers) = (&mut self.operations, &mut self.env.timers);
         loop {
@@ -369,6 +371,7 @@ impl Coordinator {
         self.overload_error().or_else(|| self.env.admission_error(replicas, quorum))
     }
 
+    /// Returns [`Failure::Overloaded`] if the number of unfinished operations has reached its limit.
     fn overload_error(&self) -> Option<Failure> {
         (self.operations.unfinished() >= self.env.config.operations_max).then_some(Failure::Overloaded)
     }

@@ -38,8 +38,9 @@ use crate::transaction::paxos::PaxosReply;
 /// The state machine of an operation in flight. Each method handles one event and returns the next
 /// [`Action`].
 pub(crate) trait Operation {
-    /// Performs the operation's first step. [`Coordinator::begin`] calls this. Reads, writes and forwarded
-    /// operations do not use it: they perform their first step before they are added to [`Operations`].
+    /// Performs the operation's first step. [`Coordinator::start_operation`] calls this. Reads, writes and
+    /// forwarded operations do not use it: they perform their first step before they are added to
+    /// [`Operations`].
     fn start(&mut self, _: &mut Context<'_>) -> Action {
         Action::Wait
     }
@@ -52,7 +53,8 @@ pub(crate) trait Operation {
 
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action;
 
-    /// Called when the replicas that were contacted first take longer than usual to reply.
+    /// Called when a timer other than the deadline fires: either the replicas that were contacted first are
+    /// taking longer than usual to reply, or the operation has asked to [poll](Context::poll_soon) again.
     fn on_slow(&mut self, _: &mut Context<'_>) -> Action {
         Action::Wait
     }
@@ -103,15 +105,16 @@ impl Action {
 pub(crate) struct Response {
     /// The node that replied: a peer or this node.
     pub(crate) from: NodeId,
-    /// The tag that the operation put in the ID of the request (see [`OpId::request`]). It tells which step
-    /// of the operation this response belongs to.
+    /// The round number that the operation put in the ID of the request (see [`OpId::request`]). It tells
+    /// which step of the operation this response belongs to.
     pub(crate) round: u8,
     pub(crate) content: Content,
 }
 
+/// What a [`Response`] reports: the reply of a peer or of the local store, or a local event.
 #[derive(Debug)]
 pub(crate) enum Content {
-    /// A row, a repair or a flush version has been stored.
+    /// The request's data has been stored: a new row, the rows of a repair, or a flush version.
     Applied,
     /// The row has been stored but may be superseded. If `by_rmw` is `false`, the replica may have a newer
     /// row. If it is `true`, an RMW with a newer version may have read the key without seeing this row.
@@ -135,8 +138,10 @@ pub(crate) enum Content {
     Voted(PaxosReply),
     /// A replica's record of the key. If the key does not exist there, the record is empty.
     Found(Record),
-    /// Like `Found`, for a read of [`ReadMode::Versions`](super::shell::ReadMode).
+    /// Like `Found`, for a read that needs only the record's versions
+    /// ([`ReadMode::Versions`](super::shell::ReadMode)). The record may lack its string value.
     Versions(Record),
+    /// The digest of a replica's record of the key.
     DigestReply(u64),
     /// An RMW has ended on its primary.
     RmwResult(Result<RmwReply, RmwError>, Option<Receipt>),
@@ -150,14 +155,13 @@ pub(crate) enum Content {
     /// The operation has acquired the key's lock.
     Locked,
     Failed(Reason),
-    /// No more replies will arrive from the node. Every operation receives this, even if it has not contacted
-    /// that node.
+    /// No more replies will arrive from the node in [`Response::from`]. Every operation receives this input,
+    /// even if it has not contacted that node.
     PeerLost,
 }
 
 impl Response {
-    /// Whether this response answers a request that was tagged with `round`. `PeerLost` applies to every
-    /// request.
+    /// Whether this response answers a request of the given `round`. `PeerLost` applies to every request.
     pub(crate) fn applies_to(&self, round: u8) -> bool {
         self.round == round || matches!(self.content, Content::PeerLost)
     }
@@ -166,8 +170,9 @@ impl Response {
 /// The requester of an operation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Origin {
-    /// A client of this node. `tag` identifies the request to the shell. `class` and `level` select the
-    /// statistics counter for the outcome.
+    /// This node's shell, usually on behalf of a client, but also for internal tasks such as hint replay.
+    /// `tag` identifies the request to the shell. `class` and `level` select the statistics counter for the
+    /// outcome.
     Client { tag: Tag, class: OperationClass, level: Consistency },
     /// A peer that forwarded an RMW to this node.
     Peer { link: LinkId, request: RequestId },
@@ -176,7 +181,8 @@ pub(crate) enum Origin {
 }
 
 impl Origin {
-    /// The origin of an operation that statistics count as administrative, such as a scan or a flush.
+    /// The origin of an operation that the statistics count under [`OperationClass::Admin`] rather than as a
+    /// client's read, write or RMW. Examples are a scan, a flush and the replay of a hint.
     pub(crate) fn admin(tag: Tag, level: Consistency) -> Origin {
         Origin::Client { tag, class: OperationClass::Admin, level }
     }
@@ -247,6 +253,7 @@ pub(crate) struct InFlight {
     /// The operation's sequence number, which distinguishes it from earlier operations that had the same
     /// index in the table of operations.
     generation: u32,
+    /// Whether the operation has reported its outcome, and now only collects late replies.
     is_in_background: bool,
     /// Whether `deadline` was extended, and no timer has been set for the new deadline yet.
     pub(crate) is_extended: bool,
@@ -265,7 +272,9 @@ pub(crate) struct InFlight {
 #[derive(Debug, Default)]
 pub(crate) struct Operations {
     slab: Slab<InFlight>,
+    /// The generation (sequence number) of the most recently started operation.
     generation: u32,
+    /// How many of the operations have reported their outcome and continue in the background.
     in_background: usize,
 }
 
@@ -280,7 +289,7 @@ impl Operations {
         self.generation
     }
 
-    /// Whether any remaining operation started no later than the one with `generation`.
+    /// Whether any operation in flight has the given `generation` or an earlier one.
     pub(crate) fn has_any_up_to(&self, generation: u32) -> bool {
         self.slab.iter().any(|(_, in_flight)| generation.wrapping_sub(in_flight.generation) < u32::MAX / 2)
     }
@@ -290,7 +299,7 @@ impl Operations {
     pub(crate) fn next_id(&mut self) -> OpId {
         self.generation = self.generation.checked_add(1).unwrap_or(1);
         let index = u32::try_from(self.slab.vacant_key()).unwrap_or(u32::MAX);
-        assert!(index <= OpId::INDEX_MAX, "operations_max is far below the largest operation index");
+        assert!(index <= OpId::INDEX_MAX, "operations_max must keep every index within OpId::INDEX_MAX");
         OpId { index, generation: self.generation }
     }
 

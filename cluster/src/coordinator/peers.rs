@@ -1,17 +1,17 @@
 //! Peer liveness for request routing. A peer counts as alive if it has a link, the failure detector does not
 //! suspect it of being down, and it is not *unresponsive* as described below.
 //!
-//! A frozen process, a paused machine, a hung disk and a cut cable all look the same: the link makes no
-//! progress although traffic is expected. The failure detector ([`crate::gossip`]) decides whether such a
-//! peer is down, but takes a long time to do so. Routing needs less certainty, because wrongly skipping a
-//! live peer only means that the peer receives the write later, by hinted handoff.
+//! A frozen process, a paused machine, a hung disk and a cut cable all look the same: the link *stalls*, that
+//! is, it makes no progress although traffic is expected. The failure detector ([`crate::gossip`]) decides
+//! whether such a peer is down, but takes a long time to do so. Routing needs less certainty, because wrongly
+//! skipping a live peer only means that the peer receives the write later, by hinted handoff.
 //!
 //! New operations therefore skip a peer once its link has stalled for three eighths of the [stall
 //! timeout](super::CoordinatorConfig::stall_timeout) while another peer is still responding. The stalled peer
 //! then counts as unresponsive. If no peer responds, this node may be the one that is partitioned, or all
-//! peers may share one slow disk, so peers are skipped only after the full stall timeout. Operations already
-//! in flight stop waiting for the peer after the full stall timeout. The peer is used again as soon as
-//! anything arrives from it.
+//! peers may share one slow disk. In that case, peers are skipped only after the full stall timeout.
+//! Operations already in flight stop waiting for the peer after the full stall timeout. The peer is used
+//! again as soon as anything arrives from it.
 //!
 //! If this worker was itself paused, for example because its process was suspended, all its links appear to
 //! have stalled. The worker therefore measures stalls from the time at which it resumed. A pause has a second
@@ -41,11 +41,11 @@ pub const IDLE_TICK: Duration = Duration::from_millis(300);
 
 /// Links are checked once an operation has been in flight for this long, and then at this interval.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// A check that is late by this much indicates that this worker was paused.
+/// A link check that is late by more than this indicates that this worker was paused.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 
-/// After a start or a long pause, links and the failure detector may take this long to show which peers are
-/// alive.
+/// After a start or a long pause, a worker may need this long to learn which peers are alive, because it must
+/// first open its links and hear from the failure detector.
 const VIEW_SETTLE_TIME: Duration = Duration::from_secs(3);
 /// A pause of more than this counts as long: peers may have closed their links to this worker in the
 /// meantime.
@@ -60,6 +60,7 @@ const IDLE_LINKS_PER_INTERVAL: usize = 20;
 /// A worker's view of its peers. All lists of node IDs are sorted.
 #[derive(Debug, Default)]
 pub(crate) struct Peers {
+    /// Peers to which this worker has a link.
     pub(crate) linked: Vec<NodeId>,
     /// Peers that the failure detector suspects, with or without a link.
     suspected: Vec<NodeId>,
@@ -68,6 +69,7 @@ pub(crate) struct Peers {
     /// Unresponsive peers that have exceeded the stall timeout, so that operations in flight no longer wait
     /// for them.
     timed_out: Vec<NodeId>,
+    /// Peers that count as alive: they have a link, and are neither suspected nor unresponsive.
     live: Vec<NodeId>,
     /// Peers whose disks are full, whether alive or not.
     full: Vec<NodeId>,
@@ -83,7 +85,7 @@ pub(crate) struct Peers {
     resumed_at: MonoMicros,
     /// Whether a link has stalled but has not reached the stall timeout yet.
     has_pending_stall: bool,
-    /// The time from which this worker's view of which peers are down can be trusted: `VIEW_SETTLE_TIME`
+    /// The time from which this worker's view of which peers are down can be trusted: `LIVENESS_WARMUP_TIME`
     /// after its start or its last long pause. `None` before the first check.
     pub(crate) settled_at: Option<MonoMicros>,
     /// The value of `are_all_writable` at the last check.
@@ -112,7 +114,7 @@ impl Environment {
         self.is_alive(node) && !self.is_full(node)
     }
 
-    /// Recomputes the set of live peers after a state change.
+    /// Recomputes the set of live peers after a link, a peer or the local store has changed its state.
     pub(crate) fn update_live(&mut self) {
         self.statistics.unresponsive.clone_from(&self.peers.unresponsive);
         let before = std::mem::replace(&mut self.peers.live, self.peers.linked.clone());
@@ -130,8 +132,8 @@ impl Environment {
         self.peers.are_all_writable = self.ring.members().iter().all(|&member| self.accepts_writes(member));
     }
 
-    /// When the links must be checked next; `None` while no operation is in flight and no peer is
-    /// unresponsive.
+    /// When the links must be checked next; `None` while no operation is in flight and no link is known to
+    /// have stalled.
     pub(crate) fn next_check(&self) -> Option<MonoMicros> {
         let earliest = self.check_after(CHECK_INTERVAL, LINKS_PER_INTERVAL);
         let for_operations =
@@ -147,7 +149,7 @@ impl Environment {
     }
 
     /// The time of the next check. That is normally `interval` after the last check. If this worker has more
-    /// links than the limit `links`, the interval is lengthened in proportion.
+    /// than `links_per_interval` links, the interval is lengthened in proportion.
     fn check_after(&self, interval: Duration, links: usize) -> MonoMicros {
         let factor = u32::try_from(self.peers.linked.len().div_ceil(links)).unwrap_or(u32::MAX);
         self.peers.checked_at + interval.saturating_mul(factor.max(1))
@@ -159,7 +161,8 @@ impl Environment {
         self.peers.settled_at.is_some_and(|at| at <= now) && !self.has_had_long_pause(now)
     }
 
-    /// Whether this worker has just been paused for so long that peers may have closed their links.
+    /// Whether this worker has just been paused for so long that peers may have closed their links. A pause
+    /// counts only if all members accepted writes before it began.
     fn has_had_long_pause(&self, now: MonoMicros) -> bool {
         self.peers.were_all_writable && now > self.next_idle_check() + LONG_PAUSE_MIN
     }
@@ -208,9 +211,9 @@ impl Coordinator {
         self.announce_epoch_to(shell, peer);
     }
 
-    /// Reports that this worker has lost the link on which it sends requests to `peer`, or the link on which
-    /// it receives the replies if that is a different one. No outstanding reply from `peer` will arrive. When
-    /// a link is replaced, this call must precede [`peer_up`](Coordinator::peer_up).
+    /// Reports that this worker has lost its link to `peer`. If requests and replies use separate links, the
+    /// loss of either one must be reported. No outstanding reply from `peer` will arrive. When a link is
+    /// replaced, this call must precede [`peer_up`](Coordinator::peer_up).
     pub fn peer_down(&mut self, shell: &mut dyn Shell, now: Now, peer: NodeId) {
         if insert_or_remove(&mut self.env.peers.linked, peer, false) {
             self.cancel_announcement(peer);
@@ -230,8 +233,8 @@ impl Coordinator {
         }
     }
 
-    /// Reports that the failure detector suspects `peer`, which now counts as down even if it has a link.
-    /// Operations in flight continue, and the peer's replies still count toward their quorums.
+    /// Reports that the failure detector suspects `peer` of being down. The peer now counts as down even if
+    /// it has a link. Operations in flight continue, and the peer's replies still count toward their quorums.
     pub fn suspect(&mut self, peer: NodeId) {
         insert_or_remove(&mut self.env.peers.suspected, peer, true);
         self.env.update_live();
@@ -317,8 +320,8 @@ impl Coordinator {
             env.update_live();
         }
         env.peers.timed_out.clone_from(&timed_out);
-        // Notify the operations at every check, not just the first: an operation that was waiting for a lock
-        // may have contacted the peer since the previous check.
+        // Notify the operations of a timed-out peer at every check, not just when the peer first times out:
+        // an operation that was waiting for a lock may have contacted the peer since the previous check.
         for peer in timed_out {
             self.stop_waiting_for(shell, now, peer);
         }
@@ -334,7 +337,8 @@ impl Coordinator {
     }
 }
 
-/// Inserts `node` into a sorted list, or removes it. Returns whether the list changed.
+/// Inserts `node` into a sorted list if `should_contain` is set, and otherwise removes it. Returns whether
+/// the list changed.
 fn insert_or_remove(sorted: &mut Vec<NodeId>, node: NodeId, is_member: bool) -> bool {
     match sorted.binary_search(&node) {
         Ok(at) if !is_member => {

@@ -6,9 +6,9 @@
 //! if it is committed by [compare-and-set](super::cas_replica) and is not an increment. Failover has two
 //! steps:
 //!
-//! 1. The new primary fences the old one: it sends the time at which the RMW was requested to all other
-//!    replicas. From then on, they reject the old primary's proposals for this RMW and for RMWs that were
-//!    requested earlier.
+//! 1. The new primary fences the old one: it tells all other replicas the time at which the RMW was
+//!    requested. From then on, those replicas reject the old primary's proposals for this RMW and for RMWs
+//!    that were requested earlier.
 //! 2. The new primary reads the key. If no row is newer than the request, the old primary has not applied the
 //!    RMW and never will, so the new primary applies it. Otherwise the client learns that the outcome is
 //!    unknown ([`Failure::Timeout`]).
@@ -37,7 +37,7 @@ use crate::time::Now;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PreviousAttempt {
     None,
-    /// The given node rejected the request and applied nothing.
+    /// The given node declined to act as primary, and has applied nothing.
     Rejected(NodeId),
     /// The previous primary became unresponsive, and may have applied the RMW.
     Unresponsive(Failover),
@@ -74,7 +74,8 @@ impl Coordinator {
     /// record is not enough, because this node may have missed a write that extended the TTL. Reports the
     /// same outcomes as [`Coordinator::read_modify_write`].
     pub fn delete_if_expired(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, key: KeyRef<'_>) {
-        // Executing any list of commands, even an empty one, deletes an expired collection.
+        // An RMW on a collection always deletes the collection first if it has expired, so an empty list of
+        // commands is enough.
         self.rmw_at_quorum(shell, now, tag, key, &Rmw::Collection { commands: &[] });
     }
 
@@ -93,6 +94,8 @@ impl Coordinator {
         self.route_rmw(shell, now, origin, key, (rmw, levels), PreviousAttempt::None);
     }
 
+    /// Executes `rmw` locally if this node is the primary of `key`, and otherwise forwards it to the primary.
+    /// A node that declined the RMW in `previous_attempt` is skipped.
     fn route_rmw(
         &mut self,
         shell: &mut dyn Shell,
@@ -181,11 +184,11 @@ impl Environment {
     /// The replica set of `key` for an RMW that a peer has forwarded to this node. Returns `None` if this
     /// node may not act as primary.
     ///
-    /// This node may be missing from the set because the two nodes disagree about which replicas are down,
-    /// and the peer chose this node as a fallback. With sloppy quorums, this node then takes the place of the
-    /// last replica that is down, or of the last replica if none is down. This node must be in the set so
-    /// that it stores the new row, because it computes the next row of its own counter cell from its local
-    /// store. Hinted handoff later delivers the rows to the replica that was replaced.
+    /// The peer may have chosen this node as a fallback because the two nodes disagree about which replicas
+    /// are down. This node is then missing from the set that it computes itself. With sloppy quorums, it
+    /// takes the place of the last replica that is down, or of the last replica if none is down. This node
+    /// must be in the set so that it stores the new row: it will compute the next row of its own counter cell
+    /// from that stored row. Hinted handoff later delivers the rows to the replica that was replaced.
     ///
     /// If this node may not act as primary under the current ring, the previous ring is tried, because the
     /// peer may not have learned of the new one yet.
@@ -205,6 +208,8 @@ impl Environment {
         replicas
     }
 
+    /// Like `replicas_as_primary`, but considers only `self.ring`. To try the previous ring, the caller
+    /// temporarily stores that ring in `self.ring`.
     fn replicas_in_current_ring(&self, key: KeyRef<'_>, rmw: &Rmw<'_>, levels: Levels) -> Option<Replicas> {
         let local = self.config.node;
         let (mut replicas, _) = self.rmw_replicas(key, rmw, levels);

@@ -5,9 +5,9 @@
 //!    level needs.
 //! 2. If a quorum has the same digest as that record, the record is the result.
 //! 3. Otherwise the coordinator fetches and merges the differing records. The copies of a large, frequently
-//!    written record almost always differ briefly, so their digests are compared a few more times before they
-//!    are fetched. A counter or collection may need a [second read](recheck) of the replicas that were read
-//!    first.
+//!    written record almost always differ, but each difference lasts only briefly, so their digests are
+//!    compared a few more times before they are fetched. For a counter or a collection, the replicas that
+//!    replied earliest may have to be [read a second time](recheck).
 //! 4. The coordinator sends each replica the rows that the replica lacks, and replies once a quorum has the
 //!    merged record.
 //!
@@ -63,7 +63,8 @@ impl Coordinator {
         self.env.add_hint_holders(&mut replicas, key, quorum_mode);
         let op = self.operations.next_id();
         let cx = &mut Context::new(&mut self.env, shell, now, op, key);
-        // Fast path: one reply is enough for the consistency level, and this node is a replica.
+        // Fast path: if one reply is enough for the consistency level and this node is a replica, read only
+        // the local record.
         let local = replicas.owner_index_of(cx.env.config.node);
         let is_local_enough =
             local.is_some_and(|index| quorum.is_met_with(replicas.countable(bit(index), 0)));
@@ -108,7 +109,6 @@ fn outcome(result: Result<Record, Failure>) -> Outcome {
 /// The state of one replica in a read.
 #[derive(Debug, Default)]
 enum ReplicaReply {
-    /// Not contacted.
     #[default]
     Idle,
     DigestRequested,
@@ -166,10 +166,11 @@ pub(crate) struct ReadRound {
     /// The quorum that must reply. During read repair, this field also tracks the replicas that hold the
     /// merged record.
     quorum: Quorum,
-    /// A number that is included as a tag in the IDs of the current requests. It changes when requests are
+    /// A sequence number that is part of the IDs of the current requests. It changes when requests are
     /// repeated, so that late replies to the earlier ones are ignored.
     pub(crate) round: u8,
-    /// The part of the local record to read. Peers always send the full record.
+    /// Whether the local read may omit the value of a large string. Records from peers always include the
+    /// value.
     mode: ReadMode,
     pub(crate) started_at: MonoMicros,
     /// The bit mask of the replicas that were contacted after the initial requests, because other replicas
@@ -177,7 +178,7 @@ pub(crate) struct ReadRound {
     contacted_late: u8,
     digest_retries: DigestRetries,
     /// A bit mask with the one replica that was asked for its record after all other records had arrived, or
-    /// 0 if there is none. That replica needs no [second read](recheck).
+    /// 0 if there is no such replica. Because it was read last, that replica needs no [second read](recheck).
     last_read_replica: u8,
     /// The result of merging the records of the first read, kept while some replicas are [read
     /// again](recheck).
@@ -190,7 +191,7 @@ pub(crate) struct ReadRound {
 }
 
 impl ReadRound {
-    /// Creates a read at `level` that needs replies from a `quorum` of `replicas`.
+    /// Creates a read at `level` that needs replies from a `quorum` of `replicas`. Sends no request yet.
     pub(crate) fn new(
         cx: &Context<'_>,
         replicas: Replicas,
@@ -229,8 +230,8 @@ impl ReadRound {
         }
     }
 
-    /// Sends the initial requests. The requests to peers are sent before the local read starts, because their
-    /// replies take longer.
+    /// Sends the initial requests. The requests to peers are sent before the local read starts, because peers
+    /// take longer to reply than the local store.
     pub(crate) fn send_initial_requests(&mut self, cx: &mut Context<'_>) {
         let (replicas, local) = (self.replicas, self.replicas.owner_index_of(cx.env.config.node));
         // A coordinator that is not a replica starts at an index derived from its actor ID. Different
@@ -269,7 +270,7 @@ impl ReadRound {
         let (node, is_initial) = (self.replicas.contact(index), cx.now.mono == self.started_at);
         self.contacted_late |= if is_initial { 0 } else { bit(index) };
         // Request a digest if another replica is supplying the full record. Request the record itself if that
-        // replica is late, or if the records must be merged anyway.
+        // other replica is slow to reply, or if the records must be merged anyway.
         let has_record_source = self.replies.iter().enumerate().any(|(at, reply)| match reply {
             ReplicaReply::Record(_) => true,
             ReplicaReply::RecordRequested => is_initial || cx.is_self(self.replicas.contact(at)),
@@ -298,6 +299,7 @@ impl ReadRound {
         self.set(index, reply);
     }
 
+    /// Processes the response of a replica. The caller then calls `advance`.
     pub(crate) fn receive(&mut self, cx: &mut Context<'_>, response: Response) {
         let Some(index) = self.replicas.index_of(response.from).filter(|_| response.applies_to(self.round))
         else {
@@ -313,7 +315,8 @@ impl ReadRound {
             (_, Content::Found(record)) if current_reply.is_pending() => {
                 self.record_reply(cx, index, ReplicaReply::Record(record));
             }
-            // Ignored if the read has since switched to full records.
+            // A record that may lack its value (`Versions`) is ignored if the read has since switched to full
+            // records.
             (_, Content::Versions(record))
                 if current_reply.is_pending() && self.mode == ReadMode::Versions =>
             {
@@ -336,10 +339,10 @@ impl ReadRound {
         }
     }
 
-    /// Records a reply and its latency. The latency is recorded only for the initial requests. It is measured
-    /// from the start of the read, so for a later request it would include the delay before the hedged read.
-    /// That delay is itself derived from these samples, and would keep growing for as long as a replica is
-    /// unresponsive.
+    /// Saves a reply. If it answers one of the initial requests, also records its latency. Latency is
+    /// measured from the start of the read, so for a later request it would include the delay before the
+    /// hedged read. That delay is itself computed from the recorded latencies, so it would keep growing for
+    /// as long as a replica is unresponsive.
     fn record_reply(&mut self, cx: &mut Context<'_>, index: usize, reply: ReplicaReply) {
         let is_initial = self.contacted_late & bit(index) == 0 && matches!(self.phase, ReadPhase::Gather);
         if is_initial && !cx.is_self(self.replicas.contact(index)) {
@@ -470,6 +473,7 @@ impl ReadRound {
     /// fallback is contacted. A fallback may not have the key, so its reply could make the read report the
     /// key as missing just because a replica was slow.
     pub(crate) fn hedge(&mut self, cx: &mut Context<'_>) {
+        // This method is also called by the timer that ends a pause between digest retries.
         self.digest_retries.is_due = true;
         let is_repairing = matches!(self.phase, ReadPhase::Repair { .. });
         if !is_repairing && self.contact_another(cx, self.quorum.needed() > 1) {

@@ -1,4 +1,4 @@
-//! Hinted handoff of one key: sends the local record to the node that missed a write.
+//! Hinted handoff of one key: *replays* a hint by sending the local record to the node that missed a write.
 
 use gyre_storage::{Hlc, KeyRef, Record};
 
@@ -12,15 +12,15 @@ use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
 use crate::time::Now;
 
-/// Each request ID contains a tag, called `round` in the code, that identifies a step of the operation. This
-/// is the tag of the local read.
+/// Each request ID contains a *round*, a number that identifies a step of the operation. This is the round of
+/// the local read.
 const READING: u8 = 1;
-/// The tag of the request that sends the record to the target.
+/// The round of the request that sends the record to the target.
 const SENDING: u8 = 2;
 
 impl Coordinator {
-    /// Sends the newest local record of `key` to `target`, which has missed some of its rows. `since` is the
-    /// timestamp of the oldest row that `target` is known to have missed. The outcome is
+    /// Sends the newest local record of `key` to `target`, which has missed some of its rows. `missed_since`
+    /// is the timestamp of the oldest row that `target` is known to have missed. The outcome is
     /// [`Outcome::Replayed`] once `target` has stored the record, with the same durability as for an ordinary
     /// write.
     pub fn replay(
@@ -51,7 +51,7 @@ impl ReplayOp {
             return Action::Finish(Outcome::Replayed(record));
         }
         self.record = record.clone();
-        // Restart the timeout, because reading a large string takes time.
+        // Restart the timeout, because the local read of a large string may have used up much of it.
         cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
         let (key, request) = (cx.key, cx.op.request(SENDING));
         // For a large collection, a replica sends only the elements that `target` may have missed. A fallback

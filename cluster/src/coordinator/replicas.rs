@@ -20,8 +20,8 @@ use crate::rmw::Rmw;
 /// reply is matched to its position through the contact, and a [`Quorum`] counts positions.
 ///
 /// The `u8` fields other than `len` are bit masks with one bit per position. These masks are normally zero
-/// while all replicas are alive. During a ring transition, the list has the key's replicas in the old ring
-/// first, followed by those that the new ring adds.
+/// while all replicas are alive. During a ring transition, the list begins with the key's replicas in the
+/// current ring, followed by those that the next ring adds.
 ///
 /// An owner whose disk is full is called a *full owner*. For writes that need space it counts as absent, as
 /// if it were down. It takes part in reads and deletions if too few other replicas remain
@@ -37,13 +37,13 @@ pub(crate) struct Replicas {
     fallbacks: u8,
     /// Positions whose owner is absent only because its disk is full.
     full: u8,
-    /// For a read: positions whose owner is back after being down and may still lack rows
-    /// ([`super::hint_holders`]).
+    /// For a read: positions whose owner is *stale*, which means that it is back after being down and may
+    /// still lack rows ([`super::hint_holders`]).
     stale: u8,
     /// For a read: positions whose contact may hold hints for a stale owner.
     hint_holders: u8,
-    /// The positions of the key's replicas in the current ring and, during a ring transition, in the next
-    /// ring. A request needs a quorum of each set.
+    /// The positions of the key's replicas in the current ring (`old`) and, during a ring transition, in the
+    /// next ring (`new`). A request needs a quorum of each set.
     quorum_masks: OwnerMasks,
 }
 
@@ -148,7 +148,7 @@ impl Replicas {
     }
 
     /// Whether any contact is a stale owner or a fallback. The replies of such contacts count toward a read
-    /// quorum only under the condition that [`countable`](Replicas::countable) describes.
+    /// quorum only under the condition that [`countable_replies`](Replicas::countable_replies) describes.
     pub(crate) fn has_stale_or_fallbacks(&self) -> bool {
         self.stale_or_fallbacks() != 0
     }
@@ -163,23 +163,23 @@ impl Replicas {
     }
 
     /// The positions of the hint holders that were appended to the preference list. They are marked in
-    /// `fallbacks`, but stand in for no owner.
+    /// `fallbacks`, although they do not replace any owner.
     fn extra_hint_holders(&self) -> u8 {
         self.fallbacks & !self.absent
     }
 
     /// The subset of the `replied` positions that counts toward a read quorum. A stale owner or a fallback
-    /// may lack writes that other nodes have acknowledged, so it counts only once every live owner and every
-    /// hint holder has replied. The positions in the mask `exempt`, which are known to have no rows to
-    /// contribute, need not reply.
+    /// may lack writes that other nodes have acknowledged, so its reply counts only once every live owner and
+    /// every hint holder has replied. The positions in the mask `without_rows`, which are known to have no
+    /// rows to contribute, need not reply.
     pub(crate) fn countable(&self, replied: u8, exempt: u8) -> u8 {
         let required = self.live_owners() | self.hint_holders;
         if required & !(replied | exempt) == 0 { replied } else { replied & !self.stale_or_fallbacks() }
     }
 
     /// Sorts `indexes` into the order in which their nodes should be contacted. This is like
-    /// [`fallbacks_last`](Replicas::fallbacks_last), except that during a ring transition the positions that
-    /// count in both rings come first.
+    /// [`sort_by_preference`](Replicas::sort_by_preference), except that during a ring transition the
+    /// positions that count in both rings come first.
     pub(crate) fn contact_order(
         self,
         indexes: impl Iterator<Item = usize> + Clone,
@@ -268,7 +268,8 @@ impl Replicas {
         if new == 0 { quorum_of(old) } else { quorum_of(old).joint_with(quorum_of(new)) }
     }
 
-    /// The reason, if any, why a `quorum` of these replicas is unavailable.
+    /// The error to report if too few of these replicas are available for `quorum`; `None` if enough are
+    /// available.
     pub(crate) fn unavailable(&self, quorum: Quorum) -> Option<Failure> {
         let (needed, alive) = (quorum.needed(), self.countable_contacts().count_ones() as usize);
         if quorum.is_met_with(self.countable_contacts()) {
@@ -309,8 +310,8 @@ impl Replicas {
         }
     }
 
-    /// Makes `node`, which is not a contact yet, the fallback at position `index`. The owner then receives no
-    /// row.
+    /// Makes `node`, which is not a contact yet, the fallback at position `index`. The operation then sends
+    /// nothing to the owner of that position.
     pub(crate) fn set_fallback(&mut self, index: usize, node: NodeId) {
         if let Some(contact) = self.contacts.get_mut(index) {
             *contact = node;
@@ -373,6 +374,7 @@ impl Environment {
         let mut replicas = Replicas::of(self.ring.replicas(slot), self.ring.owner_masks(slot));
         if !self.peers.are_all_writable {
             for (index, node) in replicas.iter().filter(|&(_, node)| !self.accepts_writes(node)) {
+                // If a node is alive but accepts no writes, its disk is full.
                 replicas.mark_absent(index, self.is_alive(node));
             }
         }
@@ -397,6 +399,8 @@ impl Environment {
 mod tests {
     use super::*;
 
+    /// All hints, each as the position of the hint holder and the node ID of the absent owner. `local` is the
+    /// position of this node, if it has one.
     fn hints(replicas: &Replicas, local: Option<usize>) -> Vec<(usize, u64)> {
         let mut ids = [[0; 8]; PREFERENCE_LIST_LEN_MAX];
         let at =

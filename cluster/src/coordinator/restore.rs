@@ -27,7 +27,9 @@ impl Coordinator {
 #[derive(Debug)]
 pub(crate) struct RestoreOp {
     rows: Record,
+    /// The number of replicas of the key. All of them must store the rows.
     needed: usize,
+    /// The replicas that have not acknowledged the rows yet.
     awaited: Vec<NodeId>,
 }
 

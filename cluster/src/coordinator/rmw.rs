@@ -9,16 +9,17 @@
 //!    when the client's consistency level for writes (the *write level*) is met. Remaining acknowledgments
 //!    are collected in the background, as for a blind write.
 //!
-//! If there is nothing to write, or all other replicas report a CAS conflict, the primary reads the key at
-//! the client's consistency level for reads ([`super::read`]), then replies or retries. At ONE, or if
-//! fallbacks replace too many replicas, there is no CAS: the primary computes the row from that read and
-//! writes it at the write level ([`super::write`]). Two nodes that both act as primary can then lose each
-//! other's updates.
+//! If there is nothing to write, or all other replicas report a CAS conflict, the primary performs a *quorum
+//! read*: it reads the key at the client's consistency level for reads ([`super::read`]). It then replies or
+//! retries. At the level ONE, or if a majority of the key's replicas is down, there is no CAS: the primary
+//! computes the row from a quorum read and writes it at the write level ([`super::write`]). Two nodes that
+//! both act as primary can then lose each other's updates.
 //!
-//! Without a CAS, increments and sibling writes update a cell that only this node writes, so the newest row
-//! of that cell is in the local store. The primary therefore merges its local record into the result of the
-//! read, even if other replicas served the read. It also holds the lock until the new row is stored locally,
-//! even after the client has its reply, because the next RMW of the key must see that row.
+//! Without a CAS, increments and sibling writes update the primary's *own cell*, a cell that no other node
+//! writes. The newest row of that cell is always in the local store. The primary therefore merges its local
+//! record into the result of the read, even if other replicas served the read. It also holds the lock until
+//! the new row is stored locally, even after the client has its reply, because the next RMW of the key must
+//! see that row.
 
 mod cas_primary;
 mod events;
@@ -66,7 +67,7 @@ enum RmwPhase {
     /// Writing the row without a CAS, at the write level. Contains the reply to send once that level is met.
     Writing(RmwReply),
     /// The reply has been sent, and the operation continues in the background. It still waits for the local
-    /// commit and, unless `is_overdue` is set, for the remaining acknowledgments. `is_overdue` is set once
+    /// commit and, unless `skips_acks` is set, for the remaining acknowledgments. `skips_acks` is set once
     /// the deadline has passed, or if there are no acknowledgments to wait for.
     Background { is_overdue: bool },
 }
@@ -92,9 +93,10 @@ pub(crate) struct RmwOp {
     /// The newest version read so far.
     newest_read: Option<Version>,
     cas: Option<CasRound>,
-    /// A number that is included as a tag in the IDs of the current phase's requests. It distinguishes their
-    /// replies from late replies to an earlier phase.
+    /// A sequence number that is part of the IDs of the current phase's requests. It distinguishes the
+    /// replies to those requests from late replies to an earlier phase.
     round: u8,
+    /// Whether the operation holds the key's lock.
     is_locked: bool,
     /// Whether the operation has reserved the key, so that this node rejects other writers while the
     /// operation [resolves](resolve) a CAS whose outcome is unknown.
@@ -186,8 +188,8 @@ impl RmwOp {
     /// Starts an attempt to compute the row.
     fn begin_attempt(&mut self, cx: &mut Context<'_>) -> Action {
         // A successful CAS proves only that a majority of the replicas has the same record as this node. That
-        // is not enough at ALL, while hint holders may have newer rows, or after a failover. In those cases,
-        // start with a quorum read.
+        // is not enough in three cases: if the level for reads is ALL, if hint holders may have newer rows,
+        // and after a failover. In those cases, start with a quorum read.
         let must_read = || {
             let may_be_stale =
                 self.levels.read > Consistency::Quorum || self.replicas_with_hint_holders(cx).has_stale();
@@ -241,6 +243,8 @@ impl RmwOp {
             }
             _ => return self.start_quorum_read(cx),
         };
+        // The new row must be newer than every row of the record. If it is not, retry after a quorum read,
+        // with a new version.
         if record.newest_version() >= self.version {
             return self.start_quorum_read(cx);
         }
@@ -282,8 +286,8 @@ impl RmwOp {
             && self.rmw.as_rmw().payload_len() > 0
     }
 
-    /// Whether this worker was paused for so long that a node that forwarded this RMW, or another RMW of its
-    /// group commit, has stopped waiting.
+    /// Whether this worker was paused for so long that a forwarding node has stopped waiting for its reply.
+    /// This covers the forwarders of all RMWs in the group commit.
     fn has_forwarder_timed_out(&self, cx: &Context<'_>) -> bool {
         self.forwarders().any(|forwarder| forwarder.deadline < cx.now.wall) && self.was_paused(cx)
     }
@@ -304,10 +308,10 @@ impl RmwOp {
         let (now, config) = (cx.now.wall, &cx.env.config);
         let actor = match self.rmw {
             RmwBuf::Collection(_) => cx.env.writer_id(cx.key.slot()),
-            // Use the writer ID, which changes after a CAS whose outcome is unknown. The row of that CAS may
-            // be stored only on other replicas, and the next increment must not overwrite it. Adding 2 gives
-            // this counter cell a different ID from the cell that transactions use, whose ID is the writer ID
-            // plus 1.
+            // Derive the ID of the counter cell from the writer ID (`CoordinatorConfig::writer_id`). Unlike
+            // the actor ID, the writer ID changes after a CAS whose outcome is unknown. The row of that CAS
+            // may be stored only on other replicas, and the next increment must not overwrite it. The offset
+            // is 2 because transactions already use the writer ID plus 1 for their counter cell.
             RmwBuf::Add(_) if self.acceptors.is_some() => cx.env.writer_id(cx.key.slot()).wrapping_add(2),
             _ => config.actor.current(),
         };
@@ -510,8 +514,9 @@ impl RmwOp {
                 cx.env.rotate_writer_id();
             }
         }
-        // Check for success before `outcome` is replaced by that of the group's first RMW. The group's row is
-        // written even if that one RMW returns an error.
+        // At this point, `outcome` describes the whole group. Check it for success before it is replaced by
+        // the outcome of the group's first RMW. The group's row is written even if that one RMW returns an
+        // error.
         let has_succeeded = matches!(outcome, Outcome::Modified(_));
         if !self.group.is_empty() {
             outcome = self.group.distribute_outcome(cx, &outcome);

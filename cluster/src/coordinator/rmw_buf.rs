@@ -5,7 +5,7 @@ use gyre_storage::KeyRef;
 
 use crate::rmw::Rmw;
 
-/// A placeholder for operations that have no key, such as scans.
+/// A placeholder key for operations that have no key, such as scans.
 pub(crate) const NO_KEY: KeyRef<'static> = KeyRef::at(0, b"", 0);
 
 /// The number of bytes that are preallocated for an encoded RMW in addition to its value. This suffices for
@@ -15,6 +15,7 @@ const FIELDS_BYTES: usize = 16;
 /// An RMW that owns its data. Increments need no allocation.
 #[derive(Debug)]
 pub(crate) enum RmwBuf {
+    /// An increment of a counter by this amount.
     Add(i64),
     /// An encoded write or deletion of siblings, which has a causal context.
     WithContext(Vec<u8>),
@@ -53,7 +54,8 @@ impl RmwBuf {
         !matches!(self, RmwBuf::Other(_))
     }
 
-    /// Whether the row is committed by compare-and-set.
+    /// Whether the RMW's row is committed by compare-and-set, provided that the consistency level and the
+    /// number of live replicas allow that.
     pub(crate) fn uses_cas(&self) -> bool {
         !matches!(self, RmwBuf::WithContext(_))
     }

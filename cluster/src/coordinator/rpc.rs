@@ -72,6 +72,7 @@ pub(crate) struct RpcOp {
     payload: Vec<u8>,
     /// Whether the request is a forwarded transaction rather than a pub/sub request.
     is_transaction: bool,
+    /// The nodes that have not replied yet.
     awaited: Vec<NodeId>,
     replies: Vec<(NodeId, Vec<u8>)>,
 }

@@ -69,7 +69,7 @@ impl Coordinator {
     }
 }
 
-/// The state of one replica's page.
+/// The state of the request for the current page to one replica.
 #[derive(Debug)]
 enum Page {
     Idle,
@@ -87,18 +87,22 @@ pub(crate) struct ScanOp {
     /// The names of the keys on which the replicas disagree.
     unresolved: Vec<Vec<u8>>,
     level: Consistency,
+    /// The position prefix at which the next page starts.
     from: u64,
+    /// The position prefix at which the scan ends (exclusive).
     end: u64,
-    /// A number that is included as a tag in the IDs of the current page's requests. It distinguishes their
-    /// replies from late replies for an earlier page.
+    /// A sequence number that is part of the IDs of the current page's requests. It distinguishes the replies
+    /// to those requests from late replies for an earlier page.
     round: u8,
     pages_done: usize,
-    /// Whether the last page stopped before the end of its range, because it was full or took too long.
+    /// Whether the most recent page stopped before the end of its range, because it had reached its size
+    /// limit or a replica had reached its time limit.
     is_truncated: bool,
     replicas: Replicas,
     quorum: Quorum,
     /// The range currently requested from the replicas.
     range: ScanRange,
+    /// For each replica, the state of its request for the current page.
     pages: Vec<Page>,
 }
 
@@ -165,7 +169,7 @@ impl ScanOp {
         }
     }
 
-    /// The mask of the replicas whose pages satisfy `matching`.
+    /// The mask of the replicas whose pages satisfy the given predicate.
     fn mask(&self, matching: fn(&Page) -> bool) -> u8 {
         let matching = self.pages.iter().enumerate().filter(|(_, page)| matching(page));
         matching.fold(0, |mask, (index, _)| mask | bit(index))

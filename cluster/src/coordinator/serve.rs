@@ -1,5 +1,5 @@
-//! Serves requests from other coordinators. As a replica, this node stores rows and replies with records,
-//! pages of a key scan, or the time on its clock. As the primary of a key, it executes forwarded
+//! Serves requests from other coordinators. As a replica, this node stores rows and returns records, pages of
+//! a key scan, key counts, or the time on its clock. As the primary of a key, it executes forwarded
 //! read-modify-writes.
 
 use gyre_storage::{Cell, KeyRef, Projection};

@@ -65,8 +65,8 @@ impl OpId {
 pub enum ReadMode {
     /// The whole record.
     Record,
-    /// Only the rows and their versions. The value of a large string may be omitted, because it can be up to
-    /// half a gigabyte long, which takes seconds to read.
+    /// Like `Record`, but the value of a large string may be omitted, because the reader needs only the
+    /// versions of the rows. Such a value can be up to half a gigabyte long, and then takes seconds to read.
     Versions,
 }
 
@@ -137,8 +137,8 @@ pub trait Shell {
         None
     }
 
-    /// Announces that the next values to be sent and stored may be slices of `buffer`, so that the shell can
-    /// share a large buffer instead of copying it.
+    /// Tells the shell that the next values to be sent and stored may be slices of `buffer`, so that the
+    /// shell can share a large buffer instead of copying it.
     fn share_buffer(&mut self, buffer: &Arc<Vec<u8>>) {
         let _ = buffer;
     }
@@ -153,8 +153,8 @@ pub trait Shell {
     /// `row`. Does not read the store.
     fn may_have_newer(&self, row: &Row<'_>) -> bool;
 
-    /// Announces a read-modify-write (RMW) of `key` with `version`, before the RMW reads the key. From now
-    /// on, when the shell commits a value of this key with an older version, it calls
+    /// Reports that a read-modify-write (RMW) is about to read `key`, and will write a row with `version`.
+    /// From now on, when the shell commits a value of this key with an older version, it calls
     /// [`on_applied_superseded`], because the RMW may not have seen that value. Returns whether `version` is
     /// newer than every [in-doubt](Shell::mark_in_doubt) RMW of the key.
     ///
@@ -162,13 +162,14 @@ pub trait Shell {
     fn begin_rmw(&mut self, key: KeyRef<'_>, version: Version) -> bool;
 
     /// Marks the RMW of `key` with `version` as in doubt: this node has abandoned it, but other replicas may
-    /// have its row or still receive it. Several keys may share one mark, so RMWs of other keys may appear to
-    /// be in doubt too.
+    /// have its row or still receive it. The shell may keep a single mark for several keys, so RMWs of other
+    /// keys may appear to be in doubt too.
     fn mark_in_doubt(&mut self, key: KeyRef<'_>, version: Version);
 
-    /// Records that another replica has taken over as primary. This fences (causes this node to reject) the
-    /// former primary's RMWs that were requested up to `requested_at` on the keys that hash to `key_hash`.
-    /// Several key hashes may share one fence, so RMWs of other keys may be fenced too.
+    /// Records that another replica has taken over as primary. This sets a *fence* on the keys that hash to
+    /// `key_hash`: from now on, this node rejects the former primary's RMWs of those keys if they were
+    /// requested at or before `requested_at`. The shell may keep a single fence for several key hashes, so
+    /// RMWs of other keys may be fenced too.
     fn record_failover(&mut self, key_hash: u64, requested_at: Hlc);
 
     /// Whether [`record_failover`](Shell::record_failover) has fenced an RMW that was requested at
@@ -197,7 +198,7 @@ pub trait Shell {
     /// [`large_bytes`](super::CoordinatorConfig::large_bytes) or more may be stored in a separate batch.
     fn log(&mut self, ticket: Ticket, key: &[u8], value: Option<&[u8]>);
 
-    /// Whether this node has every write to `slot` that it has ever acknowledged: see
+    /// Whether this node still has every write to `slot` that it has ever acknowledged: see
     /// [`gyre_storage::Store::is_complete`].
     fn is_complete(&self, slot: Slot) -> bool;
 
@@ -225,8 +226,8 @@ pub trait Shell {
     /// then calls [`on_applied`](super::Coordinator::on_applied).
     fn set_flush_version(&mut self, ticket: Ticket, databases: DatabaseRange, version: Version);
 
-    /// Acquires the lock of all keys that hash to `key_hash`, or [queues](LockResult::Queued) for it in FIFO
-    /// order. All workers of the node share the locks.
+    /// Acquires the lock of all keys that hash to `key_hash`, or adds `op` to the lock's FIFO
+    /// [queue](LockResult::Queued). All workers of the node share the locks.
     fn lock(&mut self, key_hash: u64, op: OpId, lock_request: LockRequest) -> LockResult;
 
     /// Like [`lock`](Shell::lock), for an RMW whose primary is this node. The shell may defer granting a free

@@ -14,7 +14,8 @@ pub enum OperationClass {
     /// Read-modify-writes and the commits of transactions. A read-modify-write is counted on the node that
     /// its client is connected to, even if it is forwarded to another node.
     Rmw,
-    /// All other operations, such as key scans, key counts and `FLUSHDB`.
+    /// Administrative and internal operations. This class covers all that the other classes do not, such as
+    /// key scans, key counts, `FLUSHDB`, eviction and hinted handoff.
     Admin,
 }
 
@@ -71,7 +72,8 @@ pub struct Statistics {
     pub recovered_commits: u64,
     /// Unfinished transactions that this worker has recovered by aborting them.
     pub recovered_aborts: u64,
-    /// Writes with a causal context that left their key with so many siblings that the operator is warned.
+    /// Writes with a causal context that left their key with enough siblings to trigger a warning to the
+    /// operator.
     pub writes_with_many_siblings: u64,
     /// Writes with a causal context that dropped all siblings of their key except the newest, because the
     /// siblings were too many or too large.

@@ -6,7 +6,8 @@ use std::time::Duration;
 use super::shell::OpId;
 use crate::time::MonoMicros;
 
-/// How long an operation waits before it [polls](super::context::Context::poll_soon) again.
+/// How long an operation waits before it [polls](super::context::Context::poll_soon) again, that is, before
+/// it checks its state without having received a reply.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The reason why a timer has fired.
@@ -20,12 +21,12 @@ pub(crate) enum TimerKind {
 }
 
 /// The timers of all operations, in one FIFO queue for each kind of delay, so that both setting a timer and
-/// taking a due one are O(1).
+/// removing a due timer are O(1).
 ///
-/// A queue with a constant delay is always sorted by due time. The exception is the queue of hedged reads,
-/// which are requests that a slow read sends to one more replica. Their delay follows the recent latency of
-/// peers, so a timer can be queued behind one that is due later. Because the delay changes slowly, such a
-/// timer fires only slightly late, which is harmless.
+/// A queue with a constant delay is always sorted by due time. Only the queue of hedged requests has a
+/// varying delay. (A hedged request is one that a slow read sends to an additional replica.) That delay
+/// follows the recent latency of peers, so a timer can be queued behind one that is due later. Because the
+/// delay changes slowly, such a timer fires only slightly late, which is harmless.
 #[derive(Debug)]
 pub(crate) struct Timers {
     /// The time at which each read sends its hedged request.

@@ -6,10 +6,11 @@
 //!    fallbacks.)
 //! 2. The write succeeds once a quorum has the row, unless a contact in that quorum reports the row as
 //!    *superseded*. A contact does so in two cases:
-//!    - The contact may hold a row with a greater version. That row may have been written before this write
-//!      began, by a node whose clock is ahead, and must then not win. The coordinator therefore resends its
-//!      row with a new version. One resend is enough: the replies have advanced the coordinator's clock past
-//!      all earlier writes, so any row with an even greater version was written concurrently and may win.
+//!    - The contact may hold a row with a greater version. A node whose clock is ahead may have written that
+//!      row before this write began, in which case that row must not win. The coordinator therefore resends
+//!      its row with a new version. One resend is enough: the replies have advanced the coordinator's clock
+//!      past all earlier writes, so any row with an even greater version was written concurrently and may
+//!      win.
 //!    - A read-modify-write (RMW) with a greater version may have read the key before the row arrived
 //!      ([`super::rmw`]), and would overwrite the row without having seen it. The coordinator resends the row
 //!      with a new version, and repeats that until no such RMW is reported.
@@ -93,6 +94,7 @@ pub(crate) struct WriteOp {
     /// The value and expiry, retained while the row may have to be resent.
     retained: Option<RetainedValue>,
     is_resent: bool,
+    /// When the row was last sent.
     sent_at: MonoMicros,
 }
 
@@ -170,15 +172,16 @@ impl Operation for WriteOp {
     }
 }
 
-/// One attempt to replicate a row: sends the row to the replicas of its key, and counts their replies.
+/// A *round* is one attempt to replicate a row. It sends the row to the replicas of the key, and counts their
+/// replies.
 ///
 /// A *position* is an index into `replicas`, and a *mask* is a set of positions with one bit for each.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WriteRound {
     pub(crate) replicas: Replicas,
     pub(crate) quorum: Quorum,
-    /// The number of this attempt, which is embedded in its request IDs. It distinguishes the replies to this
-    /// attempt from late replies to an earlier one.
+    /// The number of this round, which is embedded in its request IDs. It distinguishes the replies to this
+    /// round from late replies to an earlier one.
     round: u8,
     pub(crate) version: Version,
     /// If set, the write succeeds only once this node has stored the row, no matter how many other replicas
@@ -200,7 +203,7 @@ enum Superseded {
 }
 
 impl WriteRound {
-    /// Creates an attempt to store a row on a `quorum` of `replicas`. Does not send the row yet.
+    /// Creates a round that stores a row on a `quorum` of `replicas`. Does not send the row yet.
     pub(crate) fn new(replicas: Replicas, quorum: Quorum, round: u8, version: Version) -> WriteRound {
         WriteRound {
             replicas,
@@ -247,7 +250,7 @@ impl WriteRound {
         }
     }
 
-    /// The request ID of this attempt.
+    /// The request ID of this round.
     pub(crate) fn request(&self, cx: &Context<'_>) -> RequestId {
         cx.op.request(self.round)
     }
@@ -296,7 +299,7 @@ impl WriteRound {
         self.required_local_position.is_some_and(|index| self.quorum.pending() & bit(index) != 0)
     }
 
-    /// Ends the attempt. For every replica that may lack the row and has no hint yet, stores a hint on a node
+    /// Ends the round. For every replica that may lack the row and has no hint yet, stores a hint on a node
     /// that has the row. If no node has acknowledged the row, there is nothing to hand off.
     pub(crate) fn store_missing_hints(&self, cx: &mut Context<'_>) {
         let WriteRound { replicas, quorum, .. } = self;
@@ -325,7 +328,8 @@ impl WriteRound {
         }
     }
 
-    /// The outcome of a write that can no longer meet its consistency level, or has timed out.
+    /// The action that reports the failure of a write that has timed out or can no longer meet its
+    /// consistency level.
     pub(crate) fn give_up(&self) -> Action {
         let (needed, acked) = (self.quorum.needed(), self.quorum.acked());
         // If every replica has rejected the row because of a full disk, the write has had no effect. The
@@ -376,7 +380,7 @@ impl Context<'_> {
     }
 }
 
-/// Adds a hint for each of `targets` to the batch that `row` was just added to.
+/// Adds a hint for each of `targets`, except `local_node`, to the batch to which `row` was just added.
 pub(crate) fn store_hints(shell: &mut dyn Shell, local: NodeId, row: &Row<'_>, targets: HintTargets<'_>) {
     for target in targets.iter().filter(|&target| target != local) {
         shell.store_hint(target, row.key, row.version);

@@ -42,7 +42,7 @@ impl Node {
         keys.for_each(|key| self.put(KeyRef::new(0, &key.to_le_bytes()), expiry, Body::Value(&[0; 100])));
     }
 
-    /// Reads `keys` and returns how many exist.
+    /// Reads `keys` and returns how many exist. The LRU and LFU policies count these reads as accesses.
     fn count_live(&mut self, keys: Range<u32>) -> usize {
         self.now_ms += 1_000;
         let now = UnixMillis(self.now_ms);
@@ -75,7 +75,7 @@ fn eviction_shrinks_the_data_to_ninety_percent_of_the_limit() {
         let (status, remaining) = (node.run(), node.count_live(0..30_000));
         assert!(
             (8_800..9_200).contains(&remaining) && !status.is_over_limit,
-            "{policy}: {remaining} {status:?}"
+            "{policy}: {remaining} keys remain, {status:?}"
         );
         assert_eq!(status.evicted, 30_000 - remaining as u64);
     }
@@ -96,6 +96,7 @@ fn lru_keeps_recently_read_keys_and_lfu_keeps_frequently_read_keys() {
     let remaining = |policy| {
         let mut node = Node::new(policy);
         node.set(0..12_000, None);
+        // The first 1,000 keys are read most often but least recently. The last 1,000 are read most recently.
         for keys in [0..1_000, 0..1_000, 1_000..11_000, 11_000..12_000] {
             node.count_live(keys);
         }
@@ -123,7 +124,7 @@ fn volatile_policies_never_evict_keys_without_an_expiry() {
 }
 
 #[test]
-fn under_noeviction_a_node_is_over_the_limit_until_keys_expire_or_the_limit_is_removed() {
+fn under_noeviction_a_full_node_rejects_new_data_until_keys_expire_or_the_limit_is_removed() {
     let mut node = Node::new("noeviction");
     node.set(0..9_800, None);
     assert!(!node.run().is_over_limit);
@@ -138,10 +139,11 @@ fn under_noeviction_a_node_is_over_the_limit_until_keys_expire_or_the_limit_is_r
 }
 
 #[test]
-fn a_node_evicts_only_its_share_and_never_internal_keys() {
+fn a_node_frees_only_its_share_of_the_excess_and_never_evicts_internal_keys() {
     let mut node = Node::new("allkeys-lru");
     node.primary_slots = (0..SLOTS).step_by(3).collect();
     node.set(0..12_000, None);
+    // With zero client databases, all keys count as internal.
     node.limit.databases = 0;
     assert_eq!(node.run().evicted, 0);
     node.limit.databases = 1;
@@ -149,7 +151,7 @@ fn a_node_evicts_only_its_share_and_never_internal_keys() {
 }
 
 #[test]
-fn only_unevictable_keys_put_a_node_over_the_limit_whichever_node_is_their_primary() {
+fn a_node_rejects_new_data_only_if_the_keys_that_no_node_may_evict_exceed_the_limit() {
     let mut node = Node::new("volatile-lru");
     node.primary_slots = SlotSet::default();
     node.set(0..12_000, Some(1 << 40));

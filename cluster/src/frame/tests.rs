@@ -1,5 +1,6 @@
 //! Framing tests: messages round-trip no matter how the byte stream is split into reads, and hostile input is
-//! rejected without using unbounded memory.
+//! rejected without using unbounded memory. A large message is sent as several *chunks*, and is *open* from
+//! its first chunk until its last.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -47,7 +48,7 @@ fn pattern(length: usize) -> Vec<u8> {
     (0u8..251).cycle().take(length).collect()
 }
 
-/// Writes a complete message of any size.
+/// Appends a complete message to `outbox`, as a single frame or, if it is too large, as chunks.
 fn write(writer: &mut FrameWriter, kind: u8, hlc: Hlc, payload: &[u8], outbox: &mut Vec<u8>) {
     if !FrameWriter::needs_chunks(payload.len()) {
         return FrameWriter::write_message(kind, hlc, &[payload], outbox);
@@ -83,7 +84,7 @@ fn the_reassembler_reports_how_many_bytes_it_needs_for_an_incomplete_frame() {
 }
 
 #[test]
-fn long_messages_interleave_with_each_other_and_with_short_ones() {
+fn chunked_messages_interleave_with_each_other_and_with_single_frame_messages() {
     let (mut writer, mut outbox) = (FrameWriter::new(SMALL_LIMITS), Vec::new());
     let (first, second) = (pattern(700_000), pattern(900_000));
     let mut a = writer.begin(1, first[..10].to_vec(), &first[10..]);
@@ -104,7 +105,7 @@ fn long_messages_interleave_with_each_other_and_with_short_ones() {
 }
 
 #[test]
-fn the_largest_open_message_does_not_count_toward_the_limit_on_their_total_size() {
+fn the_limit_on_the_total_size_of_open_messages_does_not_count_the_largest_one() {
     let mut writer = FrameWriter::new(SMALL_LIMITS);
     assert!(
         writer.is_within_limit(SMALL_LIMITS.message_bytes_max)
@@ -165,7 +166,7 @@ fn malformed_chunks_are_rejected() {
     assert_rejected(&[2, 0, 0, 0, 1, CHUNK, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1]);
 }
 
-/// Generates a message as its kind, its clock value and the lengths of the pieces of its payload.
+/// Generates a message as its kind, its HLC timestamp and the lengths of the pieces of its payload.
 fn message() -> impl Strategy<Value = (u8, u64, Vec<usize>)> {
     let part = prop_oneof![4 => 0usize..200, 1 => 200_000usize..400_000];
     (any::<u8>(), any::<u64>(), vec(part, 0..4))

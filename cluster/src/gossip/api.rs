@@ -10,8 +10,8 @@ use crate::node::NodeId;
 pub const INTERVAL_MS_MAX: u64 = 60_000;
 /// The shortest gossip interval, in milliseconds.
 pub const INTERVAL_MS_MIN: u64 = 10;
-/// Maximum number of peers contacted per round, not counting the one down peer and the one seed that a round
-/// may contact in addition.
+/// Maximum number of peers contacted per round, not counting two optional extra contacts: one peer that is
+/// down, and one seed.
 pub const FAN_OUT_MAX: usize = 16;
 
 /// The operator-configurable gossip settings.
@@ -53,7 +53,7 @@ pub struct GossipOptions {
     /// The node's incarnation, which increases with each process start.
     pub incarnation: u64,
     pub node_state: NodeState,
-    /// The operator's settings.
+    /// The settings that the operator has configured.
     pub settings: GossipSettings,
     /// Random seed for peer selection.
     pub random_seed: u64,
@@ -70,10 +70,10 @@ pub enum GossipEffect {
     Down { peer: NodeId, cause: DownCause },
     /// The peer's disk has become full, or has free space again. The peer stays up either way.
     DiskSpace { peer: NodeId, has_free_space: bool },
-    /// The peer now holds hints for a different set of nodes: those in `hint_targets`.
+    /// The set of nodes for which the peer holds hints has changed. `hint_targets` is the new set.
     HintTargets { peer: NodeId, hint_targets: HintTargetSet },
-    /// Send this node's topology to the peer, because the peer has a different topology with the same or an
-    /// earlier epoch.
+    /// Send this node's topology to the peer, because the peer's topology differs from it and does not have a
+    /// later epoch.
     SendTopology { to: NodeId },
 }
 

@@ -2,10 +2,10 @@
 //!
 //! An *entry* is one item of a node's state, such as its address. Only that node writes its entries. It
 //! numbers its updates within an incarnation, and the *version* of an entry is the number of the update that
-//! wrote it. A single number, the highest version that a peer has received, therefore tells which of the
-//! node's entries the peer lacks: exactly those with a higher version. This is Scuttlebutt reconciliation
-//! (van Renesse, Dumitriu, Gough and Thomas, "Efficient Reconciliation and Flow Control for Anti-Entropy
-//! Protocols", LADIS 2008).
+//! wrote it. A peer therefore only needs to report the highest version that it has received: the entries that
+//! it lacks are exactly those with a higher version. This is Scuttlebutt reconciliation (van Renesse,
+//! Dumitriu, Gough and Thomas, "Efficient Reconciliation and Flow Control for Anti-Entropy Protocols", LADIS
+//! 2008).
 
 use std::sync::Arc;
 
@@ -83,7 +83,7 @@ impl GossipEntries {
         self.list.iter().find(|entry| entry.kind == kind).map(|entry| &*entry.value)
     }
 
-    /// The entries with a version above `after`, sorted by kind.
+    /// The entries with a version above `after_version`, sorted by kind.
     pub fn newer_than(&self, after: u64) -> Arc<[GossipEntry]> {
         if after == 0 {
             return Arc::clone(&self.list);

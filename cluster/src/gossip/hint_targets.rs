@@ -27,13 +27,13 @@ impl HintTargetSet {
         HintTargetSet { listed, is_truncated }
     }
 
-    /// Whether there may be hints for `node`.
+    /// Whether the hint holder may have hints for `node`.
     #[must_use]
     pub fn may_include(&self, node: NodeId) -> bool {
         self.is_truncated || self.listed.contains(&node)
     }
 
-    /// Whether there are no hints.
+    /// Whether the hint holder has no hints for any node.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.listed.is_empty()

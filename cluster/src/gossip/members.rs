@@ -14,7 +14,7 @@ use crate::topology::Topology;
 /// scans all members, of which there may be 10,000.
 #[derive(Clone, Debug)]
 pub(super) struct Members {
-    /// Never empty: this node is always in it.
+    /// The members, sorted by ID. The list is never empty, because it always contains this node.
     list: Vec<Peer>,
     /// This node's index in `list`.
     own: usize,

@@ -40,11 +40,11 @@ pub(super) const DIGEST_BYTES_MAX: usize = 40;
 /// The step of the three-way gossip exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GossipStep {
-    /// Starts an exchange with the sender's digests.
+    /// The first step, in which the initiator sends its digests.
     Syn,
     /// The reply. It contains the entries that the initiator lacks. It also contains the responder's digest
-    /// of each member for which the responder has a newer heartbeat than the initiator, or needs newer
-    /// entries.
+    /// of a member in two cases: if the responder has a newer heartbeat of that member than the initiator, or
+    /// if the responder lacks some of that member's entries.
     Ack,
     /// The final step: the entries that the responder lacks.
     Ack2,
@@ -66,7 +66,8 @@ pub struct Delta {
     pub id: NodeId,
     /// The incarnation in which the member published the entries.
     pub incarnation: u64,
-    /// Of the member's entries that the sender has, the delta contains all whose version is higher than this.
+    /// The delta contains every entry of the member that the sender has and whose version is higher than
+    /// `after_version`.
     pub after_version: u64,
     /// The entries, sorted by kind.
     pub entries: Arc<[GossipEntry]>,
@@ -188,7 +189,7 @@ pub(super) struct MessageBuilder {
 }
 
 impl MessageBuilder {
-    /// Creates a builder. `digests` is the expected number of digests, for which memory is preallocated.
+    /// Creates a builder, and preallocates memory for the expected number of digests, `digests`.
     pub(super) fn new(step: GossipStep, topology: TopologyFingerprint, digests: usize) -> MessageBuilder {
         let digests = Vec::with_capacity(digests.min(DIGESTS_PER_MESSAGE_ESTIMATE));
         let message = GossipMessage { step, topology, digests, deltas: Vec::new() };

@@ -24,20 +24,20 @@
 //! is split into *pages*, and each SYN carries the next page, round-robin. Each exchange then reconciles part
 //! of the membership, so with five pages, for example, a member's heartbeat is included in every fifth SYN.
 //!
-//! *Urgent* updates, such as a member's restart or a change of its status, address, rack, weight or Gyre
+//! *Urgent* updates, such as a member's restart or shutdown, or a change of its address, rack, weight or Gyre
 //! version, do not wait until the page with that member is sent. For [`PIGGYBACK_ROUNDS`] rounds after
 //! learning of such an update, a node piggybacks the member's digest on every SYN.
 //!
 //! # Failure detection
 //! Each node runs its own phi accrual failure detector on heartbeat arrivals ([`phi`]), and does not gossip
-//! which members it considers down. A member is marked up on the first new heartbeat received from it
-//! directly, or on the second one relayed by other nodes: see `Peer::record_heartbeat`. After this process
-//! has been paused, failure detection is suspended for [`PAUSE_INTERVALS`] intervals, and each peer's silence
-//! is measured from the end of the pause, because a paused process cannot receive heartbeats.
+//! which members it considers down. A member is marked up once one new heartbeat has arrived directly from
+//! it, or once other nodes have relayed two of its heartbeats: see `Peer::record_heartbeat`. After this
+//! process has been paused, failure detection is suspended for [`PAUSE_INTERVALS`] intervals, and each peer's
+//! silence is measured from the end of the pause, because a paused process cannot receive heartbeats.
 //!
 //! # The topology
-//! The topology determines which nodes gossip and whose state is gossiped. Nodes that it does not list are
-//! ignored. Every message carries the epoch and digest of the sender's topology. If they differ from the
+//! The topology determines which nodes gossip and whose state is gossiped. Nodes that are not in the topology
+//! are ignored. Every message carries the epoch and digest of the sender's topology. If they differ from the
 //! receiver's, [`GossipEffect::SendTopology`] asks the caller to send the topology itself.
 
 mod api;
@@ -67,16 +67,17 @@ use crate::node::NodeId;
 use crate::time::MonoMicros;
 use crate::topology::Topology;
 
-/// A gap of more than this many intervals between ticks indicates a local process pause. Failure detection is
-/// then suspended for this many intervals: 5 s by default, as in Cassandra.
+/// If more than this many gossip intervals pass between two calls of [`Gossip::tick`], this process is
+/// assumed to have been paused. Failure detection is then suspended for this many intervals: 5 s by default,
+/// as in Cassandra.
 pub const PAUSE_INTERVALS: u64 = 5;
 /// Entries that change often, such as the load (the number of clients) and the age of the oldest hint, are
 /// published *lazily*: only once in this many intervals.
 pub const LAZY_PUBLISH_INTERVALS: u64 = 60;
 /// Number of rounds for which an urgent update is piggybacked on every SYN.
 pub const PIGGYBACK_ROUNDS: u64 = 20;
-/// Maximum number of members with piggybacked updates. If there are more, the oldest updates are no longer
-/// piggybacked, and are sent only with their member's page.
+/// Maximum number of members with piggybacked updates. If more members have urgent updates, the oldest
+/// updates are no longer piggybacked, and spread only when a SYN carries the page that contains their member.
 pub const PIGGYBACK_MEMBERS_MAX: usize = 256;
 /// Maximum number of peers that [`Gossip::announce`] notifies directly.
 pub const ANNOUNCE_PEERS_MAX: usize = 256;
@@ -154,8 +155,8 @@ impl Gossip {
         self.settings = settings.clamped();
     }
 
-    /// Raises this node's incarnation, which is necessary if peers have seen a higher one from another
-    /// process with this node's ID. Does nothing unless `incarnation` is higher than the current one.
+    /// Raises this node's incarnation, which is necessary if peers have seen a higher incarnation from
+    /// another process with this node's ID. Does nothing unless `incarnation` is higher than the current one.
     pub fn set_incarnation(&mut self, incarnation: u64) {
         let own = &mut self.members.own_mut().heartbeat;
         if incarnation > own.incarnation {
@@ -163,8 +164,8 @@ impl Gossip {
         }
     }
 
-    /// Updates this node's published state. The field [`NodeState::topology`] is ignored, because it is set
-    /// by [`Gossip::set_topology`].
+    /// Updates this node's published state. The field [`NodeState::topology_fingerprint`] is ignored, because
+    /// it is set by [`Gossip::set_topology`].
     ///
     /// The load and the age of the oldest hint are published lazily, every [`LAZY_PUBLISH_INTERVALS`]
     /// intervals, as are a few other values that change often. All other changes are published immediately.
@@ -201,7 +202,8 @@ impl Gossip {
         self.due_at
     }
 
-    /// Runs a round if one is due. Call at [`Gossip::due_at`], or at least about once per interval.
+    /// Runs a round if one is due. Call this at [`Gossip::next_round_at`], or at least about once per
+    /// interval.
     pub fn tick(&mut self, now: MonoMicros, effects: &mut Vec<GossipEffect>) {
         self.detect_pause(now);
         self.ticked_at = self.ticked_at.max(now);
@@ -241,8 +243,8 @@ impl Gossip {
         }
     }
 
-    /// Records direct evidence that `peer` is alive, such as a frame from it. Resets the peer's suspicion
-    /// level (phi) to 0, but does not mark the peer up.
+    /// Records direct evidence that `peer` is alive, such as the arrival of any message from it. Resets the
+    /// peer's suspicion level (phi) to 0, but does not mark the peer up.
     pub fn record_contact(&mut self, peer: NodeId, now: MonoMicros) {
         if let Some(peer) = self.members.find(0, peer).and_then(|index| self.members.get_mut(index)) {
             peer.record_contact(now);
@@ -338,7 +340,7 @@ impl Gossip {
         }
         let mut targets = self.rng.choose_multiple(live.iter().copied(), self.settings.fan_out);
         // If fewer than `fan_out` peers are up, down peers are contacted to reach that number. This is how a
-        // node that has just started finds the others.
+        // node that has just started finds the other members.
         let shortfall = self.settings.fan_out - targets.len();
         let should_probe_down = self.rng.usize(..=live.len()) < down.len();
         let peer_count = live.len() + down.len();
@@ -377,8 +379,8 @@ impl Gossip {
         builder.finish()
     }
 
-    /// Requests that this node's topology be sent to the peer `from`, if that peer has a different topology
-    /// with the same or an earlier epoch.
+    /// Asks the caller to send this node's topology to the peer `from`, if that peer's topology differs from
+    /// it and does not have a later epoch.
     fn compare_topologies(
         &mut self,
         from: NodeId,
@@ -446,8 +448,8 @@ impl Gossip {
             // Digests that do not fit are left for a later exchange.
             let _ = digests_to_send.map(Peer::digest).all(|digest| builder.add_digest(digest));
         }
-        // Incremental updates take priority over the full state of members for which the peer has no entries
-        // yet.
+        // Deltas that update entries that the peer already has go first. Deltas that carry a member's full
+        // state, because the peer has none of that member's entries, go last.
         differences.deltas_to_send.sort_by_key(|&(_, after)| after == 0);
         for (index, after) in differences.deltas_to_send {
             if !self.members.get(index).is_some_and(|peer| builder.add_delta(peer, after)) {

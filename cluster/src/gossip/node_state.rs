@@ -12,8 +12,8 @@ use crate::transition::TransitionProgress;
 use crate::wire::{Malformed, Reader, put_count, put_option, put_text};
 
 /// Entry kinds. The numbers are never reused. A node always publishes an entry of each kind listed here. It
-/// relays the entries of other nodes even if their kind is not listed, as happens when those nodes run a
-/// newer version of Gyre.
+/// also relays entries of kinds that are not listed here, which nodes that run a newer version of Gyre may
+/// publish.
 mod kind {
     pub(super) const IS_STOPPING: u8 = 1;
     pub(super) const CLIENT_ADDR: u8 = 2;
@@ -110,9 +110,9 @@ pub struct NodeState {
     /// advance past this bound, because such a row could otherwise bring back a deleted key
     /// ([`crate::tombstone_gc::retention`]). Published lazily.
     pub retention_floor: Option<Hlc>,
-    /// The node's votes to declare members expired ([`crate::tombstone_gc::member_expiry`]). It casts a vote
-    /// for each member that it has considered down for longer than `tombstone-grace`, up to [`VOTES_MAX`]
-    /// votes.
+    /// The node's votes to declare members expired ([`crate::tombstone_gc::member_expiry`]). The node casts a
+    /// vote for each member that it has considered down for longer than `tombstone-grace`, up to
+    /// [`VOTES_MAX`] votes.
     pub expiry_votes: Vec<ExpiryVote>,
     /// The node's progress in the current ring transition.
     pub progress: TransitionProgress,
@@ -230,20 +230,22 @@ pub(super) fn hint_targets(entries: &GossipEntries) -> Option<HintTargetSet> {
 }
 
 /// Whether the change of an entry from `old`, its last published value, to `new` can wait for the next
-/// periodic publication. This is true of changes that are frequent and to which other nodes need not react.
+/// periodic publication. This is true of changes that are frequent and that require no reaction from other
+/// nodes.
 pub(super) fn is_lazy(kind: u8, old: &[u8], new: &[u8]) -> bool {
     match kind {
         kind::LOAD | kind::RETENTION_FLOOR => true,
-        // The first byte tells whether there is a hint.
+        // The first byte tells whether the node has any hints. Only a change of that byte is published
+        // immediately.
         kind::OLDEST_HINT => old.first() == new.first(),
         kind::PROGRESS => old.get(..PROGRESS_COUNTERS_OFFSET) == new.get(..PROGRESS_COUNTERS_OFFSET),
         _ => false,
     }
 }
 
-/// Whether a change to this kind of entry must spread quickly. A node that learns of such a change advertises
-/// it in every exchange that it starts during the next [`PIGGYBACK_ROUNDS`](super::PIGGYBACK_ROUNDS) gossip
-/// rounds.
+/// Whether a change to this kind of entry must spread quickly. A node that learns of such a change includes
+/// the changed member's digest in every exchange that it starts during the next
+/// [`PIGGYBACK_ROUNDS`](super::PIGGYBACK_ROUNDS) gossip rounds.
 pub(super) fn is_urgent(kind: u8) -> bool {
     !matches!(kind, kind::LOAD | kind::OLDEST_HINT | kind::RETENTION_FLOOR | kind::TOPOLOGY)
 }

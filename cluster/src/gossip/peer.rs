@@ -27,7 +27,7 @@ pub(super) struct DetectorTime {
     pub(super) resumed_at: MonoMicros,
 }
 
-/// The gossip state of one member. Despite the name, the local node also keeps its own state in a `Peer`.
+/// The gossip state of one member. The local node keeps its own state in this type too.
 #[derive(Clone, Debug)]
 pub(super) struct Peer {
     pub(super) id: NodeId,
@@ -47,7 +47,7 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    /// Creates a member of which nothing is known yet.
+    /// Creates the state of a member about which nothing is known yet.
     pub(super) fn new(id: NodeId) -> Peer {
         Peer {
             id,
@@ -70,12 +70,12 @@ impl Peer {
         (self.heartbeat.incarnation, self.entries.version())
     }
 
-    /// Records a heartbeat, received from the member itself (`is_direct`) or relayed. Returns whether the
-    /// member has just been marked up.
+    /// Records a heartbeat. `is_direct` is true if it came from the member itself, and false if another node
+    /// relayed it. Returns whether the member has just been marked up.
     ///
-    /// A relayed heartbeat that is new to this node may still be old: it may be the last one of a member that
-    /// died while this node was down or partitioned. It therefore takes two relayed heartbeats to mark a
-    /// member up.
+    /// A relayed heartbeat that is new to this node does not prove that the member is alive: it may be the
+    /// last one of a member that died while this node was down or partitioned. It therefore takes two relayed
+    /// heartbeats to mark a member up.
     pub(super) fn record_heartbeat(
         &mut self,
         time: DetectorTime,
@@ -114,9 +114,9 @@ impl Peer {
 
     /// Merges the entries in `delta`. Returns whether they contain an [urgent](node_state::is_urgent) update.
     pub(super) fn apply_delta(&mut self, delta: &Delta) -> bool {
-        // Ignore the delta if it omits entries that this node lacks. Applying it would raise this node's
-        // version past those entries, so they would never be sent. The next exchange transfers all missing
-        // entries.
+        // Ignore the delta if it omits entries that this node lacks. If it were applied, this node's digest
+        // of the member would report a version above those entries, so no peer would ever send them. The next
+        // exchange transfers all missing entries.
         let is_contiguous =
             delta.incarnation == self.heartbeat.incarnation && delta.after_version <= self.entries.version();
         is_contiguous && self.entries.merge(&delta.entries)

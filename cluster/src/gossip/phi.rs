@@ -12,9 +12,9 @@
 //! A threshold of 8 thus corresponds to a silence of 18.4 times the mean gap. The mean is computed over a
 //! *window* of recent gaps. Differences from Cassandra:
 //!
-//! - The window holds the last 50 to 100 gaps instead of the last 1,000. It has two halves, and the older is
-//!   dropped when the newer is full. Each half stores only the count and sum of its gaps. With 10,000 peers,
-//!   that takes far less memory than storing every gap in a ring buffer for each peer.
+//! - The window holds the last 50 to 100 gaps instead of the last 1,000. It has two halves, and the older
+//!   half is dropped when the newer half is full. Each half stores only the count and sum of its gaps. With
+//!   10,000 peers, that takes far less memory than storing every gap in a ring buffer for each peer.
 //! - Gaps are capped at [`GAP_INTERVALS_MAX`] gossip intervals. Cassandra discards gaps of more than two
 //!   intervals, and therefore underestimates the mean wherever such gaps are common: on lossy networks and in
 //!   large clusters.
@@ -68,8 +68,8 @@ impl ArrivalWindow {
         ArrivalWindow { arrived_at: now, last_contact_at: now, older: HalfWindow::default(), newer }
     }
 
-    /// Records a newer heartbeat at `now`. If `is_sample`, the time since the previous one is added to the
-    /// window.
+    /// Records that a newer heartbeat arrived at `now`. If `should_record_gap` is true, the time since the
+    /// previous heartbeat is added to the window.
     pub fn record_heartbeat(&mut self, now: MonoMicros, interval_ms: u64, is_sample: bool) {
         if is_sample {
             let gap_ms = now.micros_since(self.arrived_at) / 1_000;
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn bursts_do_not_lower_the_mean_below_the_interval() {
+    fn bursts_of_heartbeats_do_not_lower_the_mean_gap_below_the_gossip_interval() {
         let (arrivals, _) = with_gaps([10; 100]);
         assert!(is_close(arrivals.mean_ms(1_000), 1_000.0));
     }
@@ -180,8 +180,8 @@ mod tests {
     fn a_long_gap_is_capped() {
         let (arrivals, _) = with_gaps([1_000; 99].into_iter().chain([600_000]));
         let mean = arrivals.mean_ms(1_000);
-        assert!(mean < 1_200.0, "one outage must not make the detector slow: {mean}");
-        assert!(mean > 1_050.0, "but the outage still raises the mean: {mean}");
+        assert!(mean < 1_200.0, "one outage must not raise the mean gap by much: {mean}");
+        assert!(mean > 1_050.0, "the outage must raise the mean gap a little: {mean}");
     }
 
     #[test]
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_counts_from_the_end_of_a_local_pause() {
+    fn silence_is_measured_from_the_end_of_a_local_pause() {
         let (arrivals, last) = with_gaps([1_000; 100]);
         let resumed = last.plus_millis(60_000);
         assert!(is_close(arrivals.phi(resumed, resumed, 1_000), 0.0));

@@ -141,8 +141,8 @@ fn exchange(
     (initiator_effects, responder_effects)
 }
 
-/// Sends one heartbeat per second from `nodes[from]` to `nodes[to]`, and to no other node, from `from_ms`
-/// until `until_ms`. Returns the effects at `nodes[to]`.
+/// Between the times `from_ms` and `until_ms`, sends one heartbeat per second from `nodes[from]` to
+/// `nodes[to]`, and to no other node. Returns the effects at `nodes[to]`.
 fn send_heartbeats(
     nodes: &mut [Gossip],
     from: usize,
@@ -218,7 +218,7 @@ fn only_the_changed_entry_is_sent() {
 }
 
 #[test]
-fn a_load_change_is_published_with_a_delay_but_the_first_hint_is_published_immediately() {
+fn a_load_change_is_published_with_a_delay_but_the_existence_of_hints_is_published_immediately() {
     let mut nodes = nodes(1);
     let version = |gossip: &Gossip| gossip.members.own().entries.version();
     let before = version(&nodes[0]);
@@ -367,6 +367,7 @@ fn a_delta_that_would_leave_a_version_gap_is_ignored() {
     let mut nodes = nodes(2);
     exchange(&mut nodes, 0, 1, START);
     let known = nodes[0].peer(id(2), START).unwrap().version;
+    // An entry of kind 5 is the node's weight.
     let entry = |version| GossipEntry { kind: 5, version, value: [1, 0, 0, 0].into() };
     let message = |after: u64| GossipMessage {
         step: GossipStep::Ack2,
@@ -387,13 +388,13 @@ fn a_delta_that_would_leave_a_version_gap_is_ignored() {
 }
 
 #[test]
-fn a_node_that_announces_shutdown_is_down_until_it_restarts() {
+fn a_node_that_announces_its_shutdown_is_considered_down_until_it_restarts() {
     let mut nodes = nodes(2);
     exchange(&mut nodes, 1, 0, START);
     nodes[1].set_node_state(START, NodeState { is_stopping: true, ..node_state(2) });
     let (_, node_1_effects) = exchange(&mut nodes, 1, 0, START);
     assert_eq!(node_1_effects, [GossipEffect::Down { peer: id(2), cause: DownCause::Stopping }]);
-    assert_eq!(send_heartbeats(&mut nodes, 1, 0, 1_000, 10_000), [], "later heartbeats do not mark it up");
+    assert_eq!(send_heartbeats(&mut nodes, 1, 0, 1_000, 10_000), [], "heartbeats do not mark node 2 up");
     nodes[1] = node(2, 2, &topology(1..=2), at(11_000));
     let (_, node_1_effects) = exchange(&mut nodes, 1, 0, at(11_000));
     assert_eq!(node_1_effects, [GossipEffect::Up { peer: id(2) }]);
@@ -444,7 +445,7 @@ fn the_topology_is_sent_to_peers_whose_topology_differs_and_is_not_newer() {
     let mut newer = topology(ids);
     newer.plan.epoch += 1;
     nodes[0].set_topology(START, &newer);
-    // Node 1 sends its topology to peers that are behind, whichever side starts the exchange.
+    // Node 1 sends its topology to peers that have an older one, whichever side starts the exchange.
     let (node_1_effects, peer_effects) = exchange(&mut nodes, 0, 1, START);
     assert!(node_1_effects.contains(&GossipEffect::SendTopology { to: id(2) }));
     assert!(!peer_effects.iter().any(|effect| matches!(effect, GossipEffect::SendTopology { .. })));
@@ -479,7 +480,7 @@ fn nodes_with_different_topologies_of_the_same_epoch_send_them_to_each_other() {
 }
 
 #[test]
-fn a_process_is_accepted_again_once_it_raises_its_incarnation_above_that_of_a_duplicate() {
+fn peers_ignore_a_nodes_gossip_until_its_incarnation_exceeds_that_of_a_duplicate_process() {
     let topology = topology(1..=2);
     let mut nodes = vec![node(1, 1, &topology, START), node(2, 1, &topology, START)];
     // A duplicate of node 1, a process with the same ID and a higher incarnation, contacts node 2 first.
@@ -538,17 +539,17 @@ fn a_round_contacts_three_live_peers_and_sometimes_a_down_peer() {
     }
     assert_eq!(live, 3 * rounds);
     // With three peers down and eight up, a round contacts a down peer with a probability of 3 / (8 + 1).
-    assert!((600..740).contains(&down), "{down} of {rounds}");
+    assert!((600..740).contains(&down), "down peers were contacted {down} times");
 }
 
 #[test]
-fn a_round_contacts_three_down_peers_if_none_is_up() {
+fn a_round_contacts_three_down_peers_if_no_peer_is_up() {
     let mut nodes = nodes(12);
     assert_eq!(tick(&mut nodes, 0, START).0.len(), 3);
 }
 
 #[test]
-fn seeds_are_contacted_even_if_not_in_the_topology() {
+fn seeds_are_contacted_even_if_they_are_not_in_the_topology() {
     let mut nodes = nodes(8);
     nodes[0].set_seeds([id(1), id(99)]);
     let contacted = (0..1_000u64)

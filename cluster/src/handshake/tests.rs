@@ -6,6 +6,7 @@ use proptest::prelude::*;
 
 use super::*;
 
+/// The identity of the node with the ID `node`. It supports the protocol versions 1 to 3.
 fn identity(node: u64) -> NodeIdentity {
     NodeIdentity {
         cluster_name: "test".into(),
@@ -39,7 +40,7 @@ fn run(
     run_with(dialer, acceptor, read_size, Handshake::welcome)
 }
 
-/// Like [`run`], but `finish` writes the acceptor's final message.
+/// Like [`run_handshake`], but `finish` writes the acceptor's final message.
 fn run_with(
     dialer: (&NodeIdentity, &ClusterSecret),
     acceptor: (&NodeIdentity, &ClusterSecret),
@@ -195,11 +196,11 @@ fn the_newer_of_two_processes_with_the_same_id_must_exit_no_matter_which_one_dia
     );
     let (dialer, acceptor) = run((&older, &shared_secret), (&newer, &shared_secret), 100);
     assert_eq!(acceptor, Err(in_use));
-    assert_eq!(dialer, Err(HandshakeError::Malformed), "the older process gets no reply and keeps running");
+    assert_eq!(dialer, Err(HandshakeError::Malformed), "the older process is not told to exit");
 }
 
 #[test]
-fn a_rejected_dialer_learns_that_its_id_is_in_use() {
+fn a_rejected_dialer_learns_that_its_node_id_is_in_use() {
     let (node_one, node_two, shared_secret) = (identity(1), identity(2), secret("s"));
     let (dialer, _) =
         run_with((&node_one, &shared_secret), (&node_two, &shared_secret), 100, Handshake::reject);
@@ -240,12 +241,12 @@ fn a_proof_that_is_sent_back_to_its_sender_is_rejected() {
     assert_eq!(
         dialer.receive(&welcome, &known_incarnation, &mut out),
         Err(HandshakeError::Malformed),
-        "a failed handshake stays failed"
+        "after an error, every later call fails too"
     );
 }
 
 #[test]
-fn altering_any_payload_byte_of_hello_fails_the_handshake() {
+fn the_handshake_fails_if_any_payload_byte_of_the_hello_message_is_altered() {
     let (node_one, node_two, shared_secret) = (identity(1), identity(2), secret("s"));
     let mut hello = Vec::new();
     let _ = Handshake::dial(&node_one, 1, &shared_secret, [1; 32], &mut hello);

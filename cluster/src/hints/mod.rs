@@ -8,11 +8,12 @@
 //! If this node was only a fallback for the key, its copy of the rows is then deleted too.
 //!
 //! If a replica has not acknowledged a write by the timeout, the write's coordinator asks a node that has the
-//! row to store a hint for that replica. If that node is a fallback, it must not have deleted the row by the
-//! time this request arrives, or the new hint would refer to nothing. A fallback therefore replays a hint
+//! row to store a hint for that replica. If that node is a fallback, it must still have the row when this
+//! request arrives, or it would have no row to deliver for the new hint. A fallback therefore replays a hint
 //! only after the hint has *settled*, that is, has existed for so long that no such request can still arrive.
 //! A hint's age is not derived from its timestamp. Instead, the store numbers hints in sequence, and this
-//! node periodically notes which sequence number the store has reached, and when.
+//! node periodically notes which sequence number the store has reached, and when. All hints below a noted
+//! number are at least as old as that note.
 //!
 //! Hints are replayed to all targets concurrently, with a bounded number of records in flight to each. A
 //! token bucket limits the combined rate, so that the load on this node, the targets and the network is
@@ -22,9 +23,9 @@
 //! restarted node pages through the remaining hints.
 //!
 //! This is a state machine. The shell calls [`step`](HintedHandoff::step) periodically (see
-//! [`next_step_delay`](HintedHandoff::next_step_delay)) and after each result, and performs the effects. If
-//! an effect has a result, the effect's documentation names the method to which the shell must pass that
-//! result.
+//! [`next_step_delay`](HintedHandoff::next_step_delay)) and whenever an effect has completed, and performs
+//! the effects that `step` produces. If an effect has a result, the effect's documentation names the method
+//! to which the shell must pass that result.
 
 mod target;
 #[cfg(test)]
@@ -57,7 +58,7 @@ const DELETE_BATCH_HINTS: usize = 64;
 /// The token bucket's capacity is `rate / BURST_DIVISOR` keys, which limits the burst after a pause.
 const BURST_DIVISOR: u64 = 10;
 /// Hints examined per step of an *expiry pass*, a scan that deletes obsolete hints
-/// ([`ReplayEffect::Expire`]).
+/// ([`ReplayEffect::ExpireHints`]).
 const EXPIRY_STEP_HINTS: usize = 1_000;
 /// Default delay before a node replays the rows that it holds as a fallback: twice the default request
 /// timeout.
@@ -79,7 +80,7 @@ const TOKENS_PER_KEY: u64 = 1_000_000;
 pub struct ReplayConfig {
     /// This node.
     pub node: NodeId,
-    /// The actor ID for this node's counter cells.
+    /// The actor ID under which this process writes counter and sibling cells.
     pub actor: u64,
     /// Maximum number of keys replayed per second, at least 1. It limits both the total that this node sends
     /// to all targets and the total that one target receives from all nodes.
@@ -128,13 +129,13 @@ pub enum ReplayEffect {
     Replay {
         /// The recipient.
         target: NodeId,
-        /// Identifies the key.
+        /// The hint, which names the key.
         hint: Hint,
     },
     /// Delete these hints ([`Store::drop_hints`](gyre_storage::Store::drop_hints)), then any records in
-    /// [`DeliveredHint::to_delete`]
+    /// [`DeliveredHint::record_to_delete`]
     /// ([`Store::delete_fallback_rows`](gyre_storage::Store::delete_fallback_rows)). Call
-    /// [`HintedHandoff::on_dropped`] afterward.
+    /// [`HintedHandoff::on_hints_deleted`] afterward.
     Drop {
         /// The node that the hints are for.
         target: NodeId,
@@ -178,7 +179,7 @@ pub struct HintTargetStatus {
     pub bytes: u64,
     /// The age of the oldest hint, in milliseconds.
     pub oldest_ms: u64,
-    /// Keys replayed in about the last second.
+    /// The replay rate over about the last second, in keys per second.
     pub rate: u64,
     /// Keys replayed since this node started.
     pub replayed: u64,
@@ -202,7 +203,8 @@ pub struct HintedHandoff {
     started_at: MonoMicros,
     /// Samples of the next hint sequence number, with their times, oldest first.
     sequence_samples: VecDeque<(MonoMicros, u64)>,
-    /// Hints with lower sequence numbers have settled.
+    /// All hints with a sequence number below this value have settled: they are at least
+    /// [`ReplayConfig::settle_delay`] old.
     settled_below: u64,
     expiry: ExpiryState,
 }
@@ -288,7 +290,7 @@ impl HintedHandoff {
         self.expire(now, stats, effects);
     }
 
-    /// The maximum delay before the next [`step`](HintedHandoff::step). Stepping earlier is harmless.
+    /// The maximum delay before the next [`step`](HintedHandoff::step). Calling `step` earlier is harmless.
     #[must_use]
     pub fn next_step_delay(&self) -> Duration {
         let is_busy =
@@ -311,13 +313,14 @@ impl HintedHandoff {
         self.target(target).on_response(now, replayed);
     }
 
-    /// Handles the completion of [`ReplayEffect::Drop`]. If the deletion failed, the hints are replayed
-    /// again.
+    /// Handles the completion of [`ReplayEffect::DeleteHints`]. If the deletion failed, the hints are
+    /// replayed again.
     pub fn on_dropped(&mut self, target: NodeId) {
         self.target(target).on_dropped();
     }
 
-    /// Handles a step of the expiry pass. `pass` is `None` if the pass is complete or the store failed.
+    /// Handles the result of a step of the expiry pass. `pass` is the position from which the pass continues,
+    /// or `None` if the pass is complete or the store failed.
     pub fn on_expiry_step(&mut self, now: MonoMicros, pass: Option<HintExpiryPass>) {
         self.expiry = match pass {
             Some(pass) => ExpiryState::Due(pass),
@@ -385,7 +388,8 @@ impl HintedHandoff {
         }
     }
 
-    /// Serves the targets round-robin, one key at a time, while tokens remain.
+    /// Replays one key to each target in turn, until the token bucket is empty or no target can take another
+    /// key.
     fn replay_round_robin(&mut self, now: MonoMicros, effects: &mut Vec<ReplayEffect>) {
         for (&node, target) in &mut self.targets {
             target.request_next_page(now, node, PAGE_HINTS, effects);
@@ -393,6 +397,7 @@ impl HintedHandoff {
         let last_served = self.last_served;
         let mut queue: Vec<NodeId> =
             self.targets.iter().filter(|(_, target)| target.has_queued()).map(|(node, _)| *node).collect();
+        // Start with the targets whose IDs follow that of the target that was served last.
         queue.sort_by_key(|node| *node <= last_served);
         let (ring, node, settled_below) = (&self.ring, self.config.node, self.settled_below);
         let is_eligible =

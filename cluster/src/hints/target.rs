@@ -1,6 +1,6 @@
-//! The state of hint replay for one *target*, a node that has missed writes. Its hints are read from the
-//! store one page at a time. For each hint, the key's record is sent to the target (*replayed*), and the hint
-//! is deleted once the target has acknowledged the record.
+//! The state of hint replay for one *target*, a node that has missed writes. The hints for the target are
+//! read from the store one page at a time. For each hint, the key's record is sent to the target
+//! (*replayed*), and the hint is deleted once the target has acknowledged the record.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,7 +16,8 @@ const IN_FLIGHT_MAX: usize = 32;
 /// Backoff after a target's first failure; it doubles with each further failure.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
-/// Delay before retrying hints that [`Target::next_hint`] has skipped because they may not be replayed yet.
+/// Delay before retrying hints that [`Target::next_hint`] has skipped because they are not yet eligible for
+/// replay.
 const SKIPPED_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The period over which the replay rate is measured.
 const RATE_WINDOW: Duration = Duration::from_secs(1);
@@ -46,8 +47,10 @@ pub(super) struct Target {
     acknowledged: Vec<DeliveredHint>,
     /// Whether a batch of acknowledged hints is being deleted.
     is_deleting: bool,
+    /// No page is read and no hint is replayed before this time.
     paused_until: MonoMicros,
     failures: u32,
+    /// Number of keys replayed to this target since this node started.
     replayed: u64,
     measured_at: MonoMicros,
     replayed_at_last_sample: u64,
@@ -122,7 +125,8 @@ impl Target {
         }
     }
 
-    /// Records that the store has hints for `keys` keys, and updates the measured replay rate.
+    /// Records the number of keys for which the store has a hint for this target, and updates the measured
+    /// replay rate.
     pub(super) fn update_stats(&mut self, now: MonoMicros, keys: u64) {
         self.keys = keys;
         let elapsed = now.micros_since(self.measured_at);
@@ -153,7 +157,7 @@ impl Target {
         }
     }
 
-    /// Adds `gained` tokens to the bucket, which holds at most `capacity` tokens.
+    /// Adds `gained_tokens` to the bucket, which holds at most `capacity` tokens.
     pub(super) fn refill(&mut self, gained: u64, capacity: u64) {
         self.tokens = self.tokens.saturating_add(gained).min(capacity);
     }
@@ -183,8 +187,8 @@ impl Target {
     pub(super) fn on_page(&mut self, now: MonoMicros, hints: Option<Vec<Hint>>, limit: usize) {
         self.is_reading = false;
         let Some(hints) = hints else { return self.back_off(now) };
-        // A page that is not full is the last one, so reading then starts again at the first page. That next
-        // pass finds any hints that have since been inserted into pages that were already read.
+        // A page that is not full is the last one. After it, a new pass starts at the first page, and finds
+        // any hints that have since been inserted into pages that were already read.
         self.next_page_cursor = hints.last().filter(|_| hints.len() >= limit).cloned();
         if hints.is_empty() && self.page_cursor.is_none() {
             self.paused_until = now + BACKOFF_MIN;
@@ -261,6 +265,7 @@ impl Target {
         self.rewind_page();
     }
 
+    /// Discards the queued hints, so that the current page is read again.
     fn rewind_page(&mut self) {
         self.queue.clear();
         self.next_page_cursor = self.page_cursor.clone();

@@ -22,8 +22,8 @@ fn ring(nodes: u64) -> Arc<Ring> {
     Arc::new(Ring::build(&(1..=nodes).map(member).collect::<Vec<_>>(), 3))
 }
 
-/// Generates key names for a ring of `nodes` nodes. If `is_replica` is true, the local node is a replica of
-/// each key. Otherwise it is a replica of none.
+/// Generates key names for a ring of `node_count` nodes. If `is_replica` is true, the local node is a replica
+/// of each key. Otherwise it is a replica of none.
 fn keys(nodes: u64, is_replica: bool) -> impl Iterator<Item = String> {
     let ring = ring(nodes);
     (0..)
@@ -44,6 +44,7 @@ struct World {
     /// Replays in flight.
     in_flight: Vec<(NodeId, Hint)>,
     other_effects: Vec<ReplayEffect>,
+    /// Maximum number of hints that one read from the store returns.
     page_limit: usize,
 }
 
@@ -144,7 +145,7 @@ impl World {
         self.now.wall = UnixMillis(self.now.wall.0 + ms);
     }
 
-    /// Runs `rounds` steps of 10 ms, acknowledging every replay.
+    /// Runs `step_count` steps of 10 ms each, acknowledging every replay.
     fn run(&mut self, rounds: usize) {
         for _ in 0..rounds {
             self.wait(10);
@@ -221,10 +222,11 @@ fn the_rate_limit_applies_in_total_and_per_target() {
     world.handoff.set_limits(500, Duration::from_secs(3_600));
     world.handoff.peer_up(NodeId(2));
     world.handoff.peer_up(NodeId(3));
+    // A node sends to each target at no more than the rate divided by the number of other members, here four.
     world.run(200);
     for node in [2, 3] {
         let count = world.received[&NodeId(node)].len();
-        assert!((225..=265).contains(&count), "two seconds at a quarter of 500 keys/s: {count}");
+        assert!((225..=265).contains(&count), "expected 2 s at 500 / 4 keys/s, but got {count} keys");
     }
     let status = world.handoff.status(world.now, &world.store.hint_stats());
     assert!(status.iter().all(|target| (100..=150).contains(&target.rate)), "{status:?}");
@@ -234,7 +236,7 @@ fn the_rate_limit_applies_in_total_and_per_target() {
     world.run(200);
     let counts = [2, 3].map(|node| world.received[&NodeId(node)].len());
     let total = counts[0] + counts[1] - before;
-    assert!((900..=1_050).contains(&total), "two seconds at 500 keys/s: {total}");
+    assert!((900..=1_050).contains(&total), "expected 2 s at 500 keys/s, but got {total} keys");
     assert!(counts[0].abs_diff(counts[1]) < 100, "targets are served round-robin: {counts:?}");
 }
 
@@ -305,9 +307,10 @@ fn a_fallback_deletes_its_rows_after_delivery_but_a_replica_keeps_them() {
     assert_eq!(world.store.hint_counts().handed_off, 1);
 }
 
-/// A fallback deletes a row after replaying it. The fallback must therefore wait for some time (the *settle
-/// delay*) before the replay. During that time, the write's coordinator may still ask it to store a hint for
-/// another replica that has not responded, and that hint would need the row.
+/// For some time after a write, its coordinator may still ask a fallback to store a hint for another replica
+/// that has not responded. The fallback needs the row to deliver that hint, but deletes the row after
+/// replaying it. The fallback must therefore postpone the replay until that time (the *settle delay*) has
+/// passed.
 #[test]
 fn fallback_rows_are_replayed_only_after_the_settle_delay() {
     let mut world = World::with_settle_delay(8, Duration::from_secs(10));
@@ -324,7 +327,7 @@ fn fallback_rows_are_replayed_only_after_the_settle_delay() {
     );
     world.write(&fallback[1], 2, &[NodeId(2)]);
     world.run(500);
-    assert_eq!((world.received[&NodeId(2)].len(), world.pending_hints()), (2, 1), "fallback[1] is too new");
+    assert_eq!((world.received[&NodeId(2)].len(), world.pending_hints()), (2, 1), "one hint is too new");
     // The hint is stored again, which restarts its settle delay.
     world.write(&fallback[1], 1, &[NodeId(2)]);
     world.run(800);
@@ -334,7 +337,7 @@ fn fallback_rows_are_replayed_only_after_the_settle_delay() {
 }
 
 #[test]
-fn a_record_with_this_nodes_counter_cell_is_not_deleted() {
+fn a_fallback_keeps_a_delivered_record_that_contains_its_own_counter_cell() {
     let mut world = World::new(8);
     let names: Vec<String> = keys(8, false).take(2).collect();
     for (name, actor) in names.iter().zip([ACTOR, ACTOR + 1]) {
@@ -439,7 +442,7 @@ fn a_flapping_link_causes_exponential_backoff() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(150))]
 
-    /// For any order of writes, failures and target restarts: every target eventually has the newest row of
+    /// In any order of writes, failures and target restarts, every target eventually has the newest row of
     /// each key that it missed, no hint remains, and no hint is ever deleted while its target lacks the row.
     #[test]
     fn every_target_eventually_receives_all_missed_rows(

@@ -343,7 +343,7 @@ impl<'a> Reader<'a> {
             let (name, digest) = (self.length_prefixed()?.to_vec(), self.u64()?);
             let expiry = self.option()?.map(UnixMillis);
             // `kind` is the type of the collection, or `None` for a string. `None` is encoded with the code
-            // of `ElementKind::Metadata`, which is available because no collection has that type.
+            // of `ElementKind::Metadata`. That is unambiguous, because no collection has that type.
             let kind = ElementKind::from_code(self.u8()?).filter(|kind| *kind != ElementKind::Metadata);
             keys.push(LiveKey { name, digest, expiry, kind });
         }

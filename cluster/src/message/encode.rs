@@ -187,8 +187,8 @@ impl Message<'_> {
         }
     }
 
-    /// The bytes after the head: the message's value, record or opaque payload. Empty if the message has none
-    /// of these.
+    /// The bytes after the head: the message's value, record or opaque payload. The tail is empty if the
+    /// message has none of these.
     pub fn tail(&self) -> &[u8] {
         match self {
             Message::Apply { row, .. } | Message::Cas { row, .. } => match row.body {
@@ -315,8 +315,8 @@ fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// The length of `bytes`, for a length field. [`put_key`] uses the two highest bits of that field as flags.
-/// The length never needs those bits, because a key is [limited](crate::rmw::limits::KEY_BYTES_MAX) to far
+/// The length of `bytes`, for a length field. [`put_key`] uses the two highest bits of that field as flags. A
+/// key's length never needs those bits, because a key is [limited](crate::rmw::limits::KEY_BYTES_MAX) to far
 /// fewer than 2^30 bytes.
 fn length(bytes: &[u8]) -> u32 {
     u32::try_from(bytes.len()).unwrap_or(u32::MAX)

@@ -6,8 +6,9 @@
 //! that part without copying it: [`Message::encode_head`] writes everything before it, and [`Message::tail`]
 //! returns it.
 //!
-//! In the table, `{…}` repeats, `∣` means "or", and `[…]` is optional or, if a row lists two messages, is
-//! present in only one of them. `request` is a [`RequestId`]. The variants of [`Message`] explain the fields.
+//! In the table, `{…}` repeats, `∣` means "or", and `[…]` is optional. In a row that lists two messages,
+//! `[…]` marks fields that only one of the two has. `request` is a [`RequestId`]. The variants of [`Message`]
+//! explain the fields.
 //!
 //! | kind | message | fields |
 //! |---|---|---|
@@ -21,7 +22,7 @@
 //! | 9 | RmwResult | request, [receipt], reply ∣ error |
 //! | 10 | Failed | request, reason, number of replicas needed, number that are alive, have acknowledged or have free space (depending on the reason) |
 //! | 11 | Scan | request, database, from, end, keys_max, bytes_max |
-//! | 12 | Scanned | request, next, { key, digest, expiry, kind } |
+//! | 12 | Scanned | request, start of the next page, { key, digest, expiry, kind } |
 //! | 13 | Count | request, a bit for each slot |
 //! | 14 | Counted | request, { keys, expiring, ttl_ms } for each database |
 //! | 15, 16 | ClockRead, ClockReply | request, [clock] |
@@ -41,8 +42,8 @@
 //! | 33 | CasDecision | request, the ID from CasPrepared, whether to commit |
 //! | 34 | Failover | key hash, request time |
 //! | 35 | Closing | |
-//! | 36 | ChangesRequest | request time, process, from |
-//! | 37 | Changes | request time, process, next, whether the list of changes is complete, { database, key, version } |
+//! | 36 | ChangesRequest | request time, run ID, first sequence number wanted |
+//! | 37 | Changes | request time, run ID, next sequence number, whether the list of changes is complete, { database, key, version } |
 //! | 40 | TombstoneGc | payload |
 //! | 41 | RingPaxos | payload |
 //! | 42 | KeyUsage | { key hash, reads } |
@@ -96,17 +97,17 @@ pub struct Levels {
     pub read: Consistency,
     /// How many replicas must acknowledge a write.
     pub write: Consistency,
-    /// Whether fallbacks count toward both quorums.
+    /// Whether replies from fallbacks count toward the quorum, for both reads and writes.
     pub quorum_mode: QuorumMode,
 }
 
 impl Levels {
-    /// The read consistency level with the quorum mode.
+    /// The read consistency level, combined with the quorum mode.
     pub const fn read_level(self) -> Level {
         Level { consistency: self.read, quorum_mode: self.quorum_mode }
     }
 
-    /// The write consistency level with the quorum mode.
+    /// The write consistency level, combined with the quorum mode.
     pub const fn write_level(self) -> Level {
         Level { consistency: self.write, quorum_mode: self.quorum_mode }
     }
@@ -156,7 +157,8 @@ pub enum CasMode {
     /// is [`Message::CasPrepared`].
     Prepare = 1,
     /// Like `Store`, but the primary is proposing the row again because the outcome of its first proposal is
-    /// unknown. It holds no lock, so the replica may wait for any lock holder without risking deadlock.
+    /// unknown. The primary holds no lock, so the replica can wait for the key's lock without risking
+    /// deadlock.
     Resolve = 2,
 }
 
@@ -166,13 +168,14 @@ pub enum Reason {
     /// The replica's store failed.
     Storage,
     /// The key is a large collection that is not in memory, or is too large to send for every read. The
-    /// sender can instead request specific elements, or insist on the whole record (`Projection::Whole`).
+    /// requesting node can ask for specific elements instead, or for the whole record regardless of cost
+    /// (`Projection::Whole`).
     LargeCollection,
     /// The replica has too many operations in flight. Nothing was applied.
     Overloaded,
     /// Another operation is modifying a key of the request. Nothing was applied.
     Busy,
-    /// The replica holds the intent of a transaction whose outcome it cannot learn. Nothing was applied.
+    /// The replica holds the intent of a transaction whose outcome is in doubt. Nothing was applied.
     InDoubt,
     /// According to its own ring, the node is not a replica of the key, or the request is outdated (for
     /// example, it was routed by a former ring). Nothing was applied.
@@ -245,7 +248,7 @@ pub enum Message<'a> {
         /// When the RMW was requested: the time in the [`Message::Rmw`] that forwarded it to the primary, or
         /// the row's timestamp if the client is connected to the primary itself.
         requested_at: Hlc,
-        /// The expected digest: that of the record from which the row was computed.
+        /// The digest of the record from which the row was computed.
         expected_digest: u64,
         mode: CasMode,
         quorum_mode: QuorumMode,
@@ -279,8 +282,8 @@ pub enum Message<'a> {
         transaction: TransactionId,
         step: PaxosRequest,
         /// The transaction's nodes, which the receiver needs to create its record of the transaction. The
-        /// coordinator sends `None`, because it addresses only nodes that have prepared and so have that
-        /// record.
+        /// transaction's coordinator sends `None`, because it contacts only nodes that have prepared the
+        /// transaction and therefore have that record.
         members: Option<TransactionMembers>,
     },
     /// The reply to a [`Message::Paxos`].
@@ -289,7 +292,7 @@ pub enum Message<'a> {
     Forget { transaction: TransactionId },
     /// Send the record of this key, or the [requested part](gyre_storage::Projection) of it. Answered by
     /// [`Message::Found`] or [`Message::Failed`]. The `level` determines whether the read waits for the
-    /// intents of transactions.
+    /// outcome of a transaction that has an intent on the key.
     Read { request: RequestId, level: Level, key: KeyRef<'a> },
     /// The record of a key.
     Found {
@@ -302,7 +305,7 @@ pub enum Message<'a> {
     /// The digest of the record of a key.
     DigestReply {
         request: RequestId,
-        /// [`Record::digest`].
+        /// The result of [`Record::digest`].
         digest: u64,
     },
     /// Store these rows of a key, which another replica has and the receiver lacks. Answered by
@@ -344,8 +347,8 @@ pub enum Message<'a> {
         /// The reply, or an error caused by the key's current value, such as a value of the wrong type.
         result: Result<RmwReply, RmwError>,
     },
-    /// Progress notice: the request is queued behind others or waits for the disk, and that queue or disk is
-    /// making progress. The reply follows later.
+    /// The request is still waiting behind other requests or for the disk, but the replica is not stuck: that
+    /// queue or disk is making progress. The reply follows later.
     InProgress { request: RequestId },
     /// The request failed.
     Failed { request: RequestId, reason: Reason },
@@ -394,7 +397,7 @@ pub enum Message<'a> {
     TombstoneGc { bytes: &'a [u8] },
     /// A Paxos message about a ring transition ([`crate::paxos`]). Handled by the shell.
     RingPaxos { bytes: &'a [u8] },
-    /// How often the sender has read keys whose primary is the receiver, which uses the counts for
+    /// How often the sender has read keys whose primary is the receiver. The receiver uses these counts for
     /// [eviction](crate::evict). Handled by the shell.
     KeyUsage { bytes: &'a [u8] },
     /// Send the keys that have changed on the receiving node, so that the sender can invalidate its clients'
@@ -402,7 +405,8 @@ pub enum Message<'a> {
     ChangesRequest {
         /// The time of the request by the sender's clock, echoed in the reply.
         requested_at: MonoMicros,
-        /// The run of the receiver's process to which `from` refers. Each run has its own sequence numbers.
+        /// The run of the receiver's process to which `from_sequence` refers. Each run has its own sequence
+        /// numbers.
         process: u64,
         /// The sequence number of the first change that the sender has not received.
         from: u64,
@@ -410,7 +414,7 @@ pub enum Message<'a> {
     /// The keys that have changed.
     Changes {
         requested_at: MonoMicros,
-        /// The sender's process, to which the sequence numbers belong.
+        /// The run of the sender's process to which the sequence numbers belong.
         process: u64,
         changes: KeyChanges,
     },
@@ -450,8 +454,8 @@ pub enum Message<'a> {
 }
 
 impl<'a> Message<'a> {
-    /// The key that the receiver reads as soon as the message arrives, so that the key can be prefetched.
-    /// Only `Read` and `Digest` have such a key. `Rmw` does not, because its key is read later.
+    /// The key that the receiver reads as soon as the message arrives. The shell uses it to prefetch the
+    /// record. Only `Read` and `Digest` have such a key. `Rmw` does not, because its key is read later.
     pub fn key_to_read(&self) -> Option<KeyRef<'a>> {
         match self {
             Message::Read { key, .. } | Message::Digest { key, .. } => Some(*key),
@@ -459,7 +463,8 @@ impl<'a> Message<'a> {
         }
     }
 
-    /// The request ID, if the message is one of the requests listed below.
+    /// The request ID of a request that a coordinator sends to a replica. Returns `None` for the requests
+    /// [`Message::Paxos`] and [`Message::Cancel`], and for all other messages.
     #[must_use]
     pub fn request_id(&self) -> Option<RequestId> {
         match self {
@@ -493,7 +498,7 @@ pub struct ClockReading {
 /// The reason why bytes could not be decoded as a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The kind is unknown. Skip the message: the sender may run a newer version.
+    /// The kind is unknown. Skip the message: the sender may run a newer version of Gyre.
     #[error("unknown message kind {0}")]
     UnknownKind(u8),
     /// The bytes are corrupt or malicious. Close the link.

@@ -72,9 +72,9 @@ fn bytes() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(any::<u8>(), 0..40)
 }
 
-/// The random values from which [`with_message`] builds a message. The first value selects the kind of
-/// message. The remaining values fill the message's fields. Where several kinds of message share one value of
-/// the selector, the remaining values also choose among those kinds.
+/// The random values from which [`with_message`] builds a message. The first value is a number that selects
+/// the kind of message, and the remaining values fill the message's fields. Some numbers stand for several
+/// kinds of message. In that case, the remaining values also determine which of those kinds is built.
 type Parts = (u8, u64, (u8, Vec<u8>), Record, Version, (Vec<u8>, Option<u64>, bool, u64));
 
 fn parts() -> impl Strategy<Value = Parts> {
@@ -82,8 +82,8 @@ fn parts() -> impl Strategy<Value = Parts> {
     (0u8..36, any::<u64>(), (any::<u8>(), bytes()), record(), version(), rest)
 }
 
-/// Builds a message from `parts` and passes it to `check`. The message cannot be returned, because it borrows
-/// from local variables.
+/// Builds a message from `inputs` and passes it to `check`. The message cannot be returned, because it
+/// borrows from local variables.
 fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
     let (kind, id, (db, key), record, version, (value, optional_number, flag, number)) = parts;
     let (request, key, version) = (RequestId(*id), KeyRef::new(*db, key), *version);
@@ -322,7 +322,7 @@ proptest! {
 }
 
 #[test]
-fn an_unknown_message_kind_is_distinguished_from_corruption() {
+fn an_unknown_message_kind_and_a_corrupted_message_cause_different_errors() {
     assert_eq!(Message::decode(&[200, 1, 2, 3]), Err(DecodeError::UnknownKind(200)));
     assert_eq!(Message::decode(&[]), Err(DecodeError::Malformed));
     assert_eq!(Message::decode(&[super::kind::PING, 0]), Err(DecodeError::Malformed));
@@ -336,7 +336,7 @@ fn a_message_with_trailing_bytes_is_malformed() {
 }
 
 #[test]
-fn an_inverted_database_range_is_malformed() {
+fn a_database_range_that_ends_before_it_starts_is_malformed() {
     let databases = DatabaseRange { first: 2, last: 1 };
     let bytes = encoded(&Message::Flush { request: RequestId(1), databases, version: Version::ZERO });
     assert_eq!(Message::decode(&bytes), Err(DecodeError::Malformed));
@@ -345,13 +345,14 @@ fn an_inverted_database_range_is_malformed() {
 /// If a length field claims more bytes than the message contains, the decoder must reject the message instead
 /// of allocating that many bytes.
 #[test]
-fn a_length_field_that_exceeds_the_message_is_malformed() {
+fn a_message_that_is_shorter_than_a_length_field_claims_is_malformed() {
     let mut bytes = encoded(&Message::Read {
         request: RequestId(1),
         level: Consistency::One.into(),
         key: KeyRef::new(0, b"k"),
     });
-    // The length of the key follows the message kind, the request ID, the level and the database.
+    // The length of the key follows the message kind, the request ID, the consistency level and the database
+    // number.
     let length_at = 1 + 8 + 1 + 1;
     bytes[length_at..length_at + 4].copy_from_slice(&u32::MAX.to_le_bytes());
     assert_eq!(Message::decode(&bytes), Err(DecodeError::Malformed));
@@ -361,8 +362,8 @@ fn a_length_field_that_exceeds_the_message_is_malformed() {
     assert_eq!(Message::decode(&bytes), Err(DecodeError::Malformed));
 }
 
-/// An encoded message consists of a *head*, which is written to a buffer, and a *tail*, which is the value
-/// itself, borrowed rather than copied.
+/// An encoded message consists of a *head*, which is written to a buffer, and a *tail*, which is the row's
+/// value. The tail is borrowed from the row rather than copied.
 #[test]
 fn a_large_value_is_not_copied_into_the_message_head() {
     let value = vec![7u8; 1 << 20];
@@ -391,7 +392,7 @@ fn the_encoding_of_an_apply_message_does_not_change() {
         body: Body::Value(b"value"),
     };
     let target_ids = [7u64.to_le_bytes()];
-    // In the encoded flags, 2 means that the row has an expiry time, and 16 that the message names hint
+    // In the encoded flags, 2 means that the row has an expiry time, and 16 means that the message names hint
     // targets (the replicas for which the receiver is to store a hint).
     for (flags, hints) in [(2, HintTargets::NONE), (18, HintTargets::new(&target_ids).unwrap())] {
         let bytes = encoded(&Message::Apply { request: RequestId(0x0a0b), row, hints });
@@ -425,6 +426,6 @@ fn an_invalid_number_of_hint_targets_is_rejected() {
     for count in [0, 6, 8, 255] {
         let mut corrupted = bytes.clone();
         corrupted[count_at] = count;
-        assert_eq!(Message::decode(&corrupted), Err(DecodeError::Malformed), "{count}");
+        assert_eq!(Message::decode(&corrupted), Err(DecodeError::Malformed), "a count of {count}");
     }
 }

@@ -2,7 +2,7 @@
 //! the encoding in which that state is persisted:
 //!
 //! ```text
-//! format: u8 = 1 | epoch: u64 | promised: ballot | accepted: option of { ballot | value }
+//! format version: u8 = 1 | epoch: u64 | promised ballot | optional { accepted ballot | accepted value }
 //! ```
 //! Ballots and values are encoded as in the Paxos messages.
 
@@ -27,9 +27,10 @@ impl AcceptorState {
 
     /// Promises `ballot`, and returns the value that this acceptor has previously accepted, if any.
     ///
-    /// The proposed `value` is validated only if this acceptor has not accepted a value yet. Otherwise the
-    /// proposer will not use `value` anyway: Paxos requires it to propose the value that this acceptor has
-    /// accepted, or a value that another acceptor has accepted in a higher ballot.
+    /// The proposed `value` is validated only if this acceptor has not accepted a value yet. If this acceptor
+    /// has accepted a value, validation is pointless, because the proposer will not use `value`. Paxos then
+    /// requires the proposer to adopt either this acceptor's value, or a value that another acceptor has
+    /// accepted in a higher ballot.
     pub(super) fn promise(
         &mut self,
         ballot: EpochBallot,

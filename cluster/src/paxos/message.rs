@@ -1,14 +1,14 @@
-//! Paxos messages between proposers and acceptors, and their encoding. In the diagram, the numbered
-//! alternatives are the values of `type`, each with the fields that follow the ballot. Integers are
-//! little-endian.
+//! Paxos messages between proposers and acceptors, and their encoding. Every message begins with its type, an
+//! epoch and a ballot. The diagram lists the types by number, each with the fields that follow the ballot.
+//! Integers are little-endian.
 //!
 //! ```text
-//! type: u8 | epoch: u64 | ballot | 1 PREPARE   option of value
-//!                                | 2 PROMISE   disk ID: u64 | option of { ballot | value }
+//! type: u8 | epoch: u64 | ballot | 1 PREPARE   optional value
+//!                                | 2 PROMISE   disk ID: u64 | optional { ballot | value }
 //!                                | 3 ACCEPT    value
 //!                                | 4 ACCEPTED  disk ID: u64
 //!                                | 5 REJECTED  one of: 1 PROMISED ballot, 2 NOT A VOTER, 3 INVALID text
-//!                                | 6 BEHIND
+//!                                | 6 EPOCH NOT REACHED
 //! ballot = round: u64 | timestamp: u64 | node ID: u64        value = length: u32 | bytes
 //! ```
 
@@ -21,8 +21,8 @@ pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum length of a rejection reason, in bytes. Longer reasons are truncated.
 pub const REASON_BYTES_MAX: usize = 256;
 
-/// A Paxos ballot number. Ballots are totally ordered, first by `round` and then by `stamp`. They are unique
-/// because the version in `stamp` is unique.
+/// A Paxos ballot number. Ballots are totally ordered, first by `round` and then by `stamp`. Every ballot is
+/// unique, because `stamp` is a [`Version`], and versions are unique.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EpochBallot {
     /// When an acceptor rejects a proposal because it has promised a higher ballot, the proposer's next
@@ -42,8 +42,8 @@ pub enum PaxosRejection {
     /// The acceptor has promised a higher ballot.
     #[error("it has promised a higher ballot to node {:016x}", .0.stamp.node)]
     Promised(EpochBallot),
-    /// The node has no vote in this epoch: it is not one of the acceptors, or it has lost its disk since it
-    /// became an acceptor, and has therefore lost its promises.
+    /// The node has no vote in this epoch: it is not one of the acceptors, or it has lost its disk, and thus
+    /// its promises, after it became an acceptor.
     #[error("its current disk is not registered as a Paxos acceptor")]
     NotAVoter,
     /// The proposed value failed the acceptor's validation.
@@ -71,14 +71,14 @@ pub enum PaxosBody {
     /// Carries the proposed value for validation, or `None` once the proposer has adopted a previously
     /// accepted value.
     Prepare(Option<Vec<u8>>),
-    /// Phase 1b: the promise.
+    /// Phase 1b: the acceptor promises to reject lower ballots.
     Promise {
-        /// The acceptor's disk ID.
+        /// The ID of the acceptor's disk. A node gets a new disk ID each time it loses its data.
         disk_id: u64,
         /// The value that the acceptor last accepted.
         accepted: Option<AcceptedValue>,
     },
-    /// Phase 2a: requests that the value be accepted.
+    /// Phase 2a: asks the acceptor to accept the value.
     Accept(Vec<u8>),
     /// Phase 2b: the value was accepted.
     Accepted {

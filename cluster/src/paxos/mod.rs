@@ -3,10 +3,10 @@
 //!
 //! A proposer requests promises from all acceptors (phase 1). Each promise reports the value that the
 //! acceptor has previously accepted, if any. The proposer then asks the acceptors to accept a value (phase
-//! 2): the reported value with the highest ballot, or its own value if none was reported. A value that a
-//! majority accepts in one ballot is decided, and no later ballot can decide another. There is no
-//! distinguished leader: any proposer may complete another's proposal. Values are opaque bytes to this
-//! module.
+//! 2): the reported value with the highest ballot, or the proposer's own value if no value was reported. A
+//! value that a majority accepts in one ballot is decided, and no later ballot can decide another. There is
+//! no distinguished leader: any proposer may complete a proposal that another proposer has started. Values
+//! are opaque bytes to this module.
 //!
 //! # Differences from the paper
 //! - **An acceptor is identified by a node and its disk** ([`Voter`]), not by the node alone. A node that
@@ -18,10 +18,11 @@
 //! - **Acceptors validate proposals.** The `Prepare` message of phase 1 carries the proposer's value, and an
 //!   acceptor rejects the message if the value is invalid in that acceptor's view of the cluster. Phase 2
 //!   does not validate, because by then the proposer may have had to adopt a previously accepted value. Such
-//!   a value is never validated again, since a majority validated it when it was first proposed. Therefore an
-//!   acceptor that has accepted a value skips validation, and a proposer that learns of an accepted value
-//!   from a promise repeats its `Prepare` without a value. A proposal that may already have been decided can
-//!   thus always be completed, even if its value has become invalid since.
+//!   a value is never validated again, since a majority validated it when it was first proposed. For the same
+//!   reason, an acceptor that has already accepted a value does not validate later `Prepare` messages. And
+//!   once a promise reports an accepted value, the proposer sends its `Prepare` again, this time without a
+//!   value, so that the other acceptors have nothing to validate. A proposal that may already have been
+//!   decided can thus always be completed, even if its value has become invalid since.
 //! - **Ballots** consist of a round number and a [`Version`], and are ordered by the round first. The paper
 //!   requires ballots to be unique across proposers and restarts, and the version provides that uniqueness.
 //!   By raising its round, a proposer can outbid a ballot whose timestamp came from a clock that was ahead.
@@ -33,7 +34,8 @@
 //! - When a value is decided, persist the resulting topology, call [`Paxos::enter_epoch`] with the next
 //!   epoch, and notify the other nodes. This module does not disseminate decisions. It only reports the nodes
 //!   that are still in an earlier epoch ([`PaxosEffect::SendTopology`]).
-//! - Retry failed proposals. Competing proposers can outbid each other forever, so stagger the retries.
+//! - Retry failed proposals. Competing proposers can outbid each other forever, so make sure that they retry
+//!   at different times.
 //! - Choose a new disk ID when the node's data is lost or corrupted, or when the data directory is stale, for
 //!   example after it was restored from an old copy ([`crate::incarnation`]). In each case the acceptor may
 //!   have lost promises that it has already sent.
@@ -119,8 +121,8 @@ pub struct Paxos {
 }
 
 impl Paxos {
-    /// Creates this node's Paxos state for `epoch`. `me` identifies this node and its disk, and `voters` are
-    /// the acceptors. `saved_state` is the last persisted acceptor state.
+    /// Creates this node's Paxos state for `epoch`. `local_voter` identifies this node and its disk, and
+    /// `voters` are the acceptors. `saved_state` is the last persisted acceptor state.
     ///
     /// # Errors
     /// [`Malformed`] if `saved_state` is corrupt. The acceptor's promises are then lost, so the caller must

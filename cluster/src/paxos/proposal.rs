@@ -7,7 +7,8 @@ use super::message::{AcceptedValue, EpochBallot, PaxosRejection};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
-/// The status of a proposal: the acceptors that have not yet promised (in phase 1) or accepted (in phase 2).
+/// The status of a proposal. It lists the acceptors from which the proposer has received no promise (in phase
+/// 1) or no acceptance (in phase 2).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProposalStatus {
     /// The acceptors that have not replied.
@@ -84,8 +85,8 @@ impl Proposal {
         let is_newly_adopted = had_own_value && self.adopted_ballot.is_some();
         self.is_in_phase_two = self.acknowledged.len() >= majority;
         if self.is_in_phase_two || is_newly_adopted {
-            // The value has been validated by a majority, now or in an earlier ballot, so a rejection that
-            // calls the value invalid no longer counts against the proposal.
+            // The value has been validated by a majority, now or in an earlier ballot, so rejections for
+            // failed validation no longer count against the proposal.
             self.rejected.retain(|_, rejection| !matches!(rejection, PaxosRejection::Invalid(_)));
         }
         if self.is_in_phase_two {

@@ -3,9 +3,9 @@
 //! their disks and fall several epochs behind, while the network delays, reorders, duplicates and drops
 //! messages.
 //!
-//! The simulation checks safety: only one value is decided for each epoch, and that value was proposed for
-//! the epoch and validated by a majority. It also checks liveness: after the faults stop, a value is decided
-//! for another epoch within a bounded time. A second test plants deliberate bugs, to show that the faults are
+//! The simulation checks safety: only one value is decided for each epoch, that value was proposed for that
+//! epoch, and a majority has validated it. It also checks liveness: after the faults stop, at least one more
+//! value is decided within a bounded time. A second test plants deliberate bugs, to show that the faults are
 //! severe enough to expose them.
 
 use std::cmp::Reverse;
@@ -61,7 +61,7 @@ struct Node {
     epoch: u64,
     /// The persisted acceptor state.
     saved_acceptor_state: Option<Vec<u8>>,
-    /// How far the node's clock is ahead.
+    /// How far the node's clock is ahead of the simulated time.
     ahead_ms: u64,
 }
 
@@ -172,7 +172,7 @@ impl World {
         let (epoch, epochs) =
             (self.decided.len(), self.nodes.iter().map(|node| node.epoch).collect::<Vec<_>>());
         Err(format!(
-            "epoch {epoch} is not decided; the nodes are in epochs {epochs:?}; the last failure: {:?}",
+            "epoch {epoch} is not decided; the nodes are in epochs {epochs:?}; last failed proposal: {:?}",
             self.last_failure
         ))
     }
@@ -249,9 +249,9 @@ impl World {
         }
     }
 
-    /// Whether every set of acceptors that is still needed would keep a majority with intact disks after the
-    /// loss of `lost_disk`. A set is still needed if it belongs to an epoch whose decision some node has yet
-    /// to learn, or if it has been proposed for the next epoch.
+    /// Whether Paxos can still make progress after the loss of `lost_disk`. That requires a majority of
+    /// acceptors with intact disks in every epoch whose decision some node has yet to learn, and in every set
+    /// of acceptors that has been proposed for the next epoch.
     fn can_lose(&self, lost_disk: Voter) -> bool {
         let oldest_epoch = self.nodes.iter().map(|node| usize::try_from(node.epoch).unwrap()).min().unwrap();
         let undecided_epoch = self.decided.len() as u64;

@@ -6,7 +6,8 @@ use super::*;
 
 const DEADLINE: MonoMicros = MonoMicros(1_000);
 
-/// A test cluster in which messages and saves complete immediately, and no node crashes.
+/// A test cluster in which messages and saves complete immediately, and no node crashes. All nodes start in
+/// epoch 7, which is an arbitrary number.
 struct Cluster {
     nodes: Vec<Paxos>,
     /// Nodes that are unreachable.
@@ -34,7 +35,7 @@ impl Cluster {
         self.nodes.iter_mut().find(|paxos| paxos.me.node.0 == node).unwrap()
     }
 
-    /// Makes `node` propose `value` with the timestamp `clock`, delivers all resulting messages, and returns
+    /// Makes `node` propose `value` with the given `timestamp`, delivers all resulting messages, and returns
     /// the effects other than saves and sends.
     fn propose(&mut self, node: u64, clock: u64, value: &str) -> Vec<PaxosEffect> {
         let mut effects = Vec::new();
@@ -48,8 +49,8 @@ impl Cluster {
                 PaxosEffect::Send { to, message } if !self.unresponsive.contains(&to) => {
                     receiver = to.0;
                     let is_rejecting = self.rejecting.contains(&to);
-                    // The reason is arbitrary. A real acceptor might give this one for rejecting a proposal
-                    // to remove a node that the proposer considers dead.
+                    // The text of the rejection is only an example. A real acceptor might reject a proposal
+                    // to remove a supposedly dead node in this way.
                     let validate =
                         |_: &[u8]| if is_rejecting { Err("the node is alive".into()) } else { Ok(()) };
                     self.node(receiver).receive(NodeId(sender), message, &validate, &mut effects);
@@ -85,7 +86,7 @@ fn a_proposal_is_decided_with_a_majority_and_times_out_without_one() {
 }
 
 #[test]
-fn a_decided_value_is_adopted_even_if_it_now_fails_validation() {
+fn a_later_proposer_adopts_the_decided_value_even_if_that_value_now_fails_validation() {
     let mut cluster = Cluster::new(3);
     cluster.unresponsive.insert(NodeId(3));
     assert_eq!(cluster.propose(1, 10, "a"), decided("a"));
@@ -96,7 +97,7 @@ fn a_decided_value_is_adopted_even_if_it_now_fails_validation() {
 }
 
 #[test]
-fn a_proposal_that_a_majority_finds_invalid_fails_with_the_reasons_of_the_acceptors() {
+fn a_proposal_that_a_majority_finds_invalid_fails_and_reports_the_rejection_reasons() {
     let mut cluster = Cluster::new(3);
     cluster.rejecting = [NodeId(2)].into();
     assert_eq!(cluster.propose(1, 10, "a"), decided("a"), "a minority cannot block a proposal");
@@ -140,7 +141,7 @@ fn a_node_that_lost_its_disk_may_propose_but_has_no_vote() {
         let promise = PaxosMessage { epoch: 7, ballot: ballot(0, 5, 1), body };
         proposer.receive(NodeId(3), promise, &|_| Ok(()), &mut effects);
         let sent = effects.iter().filter(|effect| matches!(effect, PaxosEffect::Send { .. })).count();
-        assert_eq!(sent, expected_accepts, "disk {disk_id}");
+        assert_eq!(sent, expected_accepts, "`Accept` messages after a promise with disk ID {disk_id}");
     }
 }
 
@@ -154,7 +155,7 @@ fn a_promise_is_persisted_before_it_is_sent_and_survives_a_restart() {
     };
     voter.receive(NodeId(2), prepare(20, 2), &|_| Ok(()), &mut effects);
     voter.receive(NodeId(3), prepare(30, 3), &|_| Ok(()), &mut effects);
-    assert!(matches!(effects.as_slice(), [PaxosEffect::Save(_)]), "only one save may run: {effects:?}");
+    assert!(matches!(effects.as_slice(), [PaxosEffect::Save(_)]), "expected a single save: {effects:?}");
     effects.clear();
     voter.on_saved(false, &mut effects);
     let [PaxosEffect::Save(state)] = effects.as_slice() else {
@@ -177,7 +178,7 @@ fn a_promise_is_persisted_before_it_is_sent_and_survives_a_restart() {
 }
 
 #[test]
-fn a_lagging_node_is_sent_the_topology() {
+fn the_topology_is_sent_to_a_node_that_is_in_an_earlier_epoch() {
     let mut cluster = Cluster::new(3);
     cluster.node(1).enter_epoch(8, voters(3));
     cluster.node(1).enter_epoch(7, voters(1));

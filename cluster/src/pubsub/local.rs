@@ -82,8 +82,8 @@ impl LocalSubscriptions {
         ByKind { channels: channels.len(), patterns: patterns.len(), shards: shards.len() }
     }
 
-    /// The number of clients that subscribe to the channel or pattern `name` itself. Subscribers of other
-    /// patterns that match `name` are not counted.
+    /// The number of clients that subscribe to the channel or pattern `name` itself. A client that only
+    /// subscribes to a pattern that matches `name` is not counted.
     pub(super) fn count(&self, kind: SubscriptionKind, name: &[u8]) -> usize {
         self.subscribers_by_name.get(kind).get(name).map_or(0, BTreeSet::len)
     }

@@ -15,9 +15,10 @@ pub enum PubSubMessage<'a> {
     /// The number of the sending worker's clients that subscribe to `topic` (a channel or a pattern) has
     /// changed by `delta`.
     SubscriberDelta { topic: Topic, delta: i32 },
-    /// Ends a resync: the sending worker has announced every subscription that the receiver must know of.
-    /// Which subscriptions those are depends on the ring, so `epoch` identifies the ring that the worker
-    /// used. `worker` is the index of that worker, and `workers` is the number of workers on its node.
+    /// Ends a resync: the sending worker has announced every subscription that the receiver must know of. The
+    /// ring determines which subscriptions the receiver must know of, so `epoch` identifies the ring that the
+    /// worker used. `worker_index` identifies that worker, and `worker_count` is the number of workers on its
+    /// node.
     ResyncEnd { epoch: u64, worker: u16, workers: u16 },
     /// Asks the receiver to reply with [`PubSubResponse::Done`] once it has applied all earlier announcements
     /// from this link.
@@ -31,7 +32,7 @@ pub enum PubSubMessage<'a> {
     /// Requests the number of subscribers of the channel `name`. The reply is [`PubSubResponse::Number`].
     Count { kind: SubscriptionKind, name: &'a [u8] },
     /// Requests the names of the channels that the receiver's clients subscribe to and that match `pattern`.
-    /// The reply is [`PubSubResponse::Names`].
+    /// The reply is [`PubSubResponse::ChannelNames`].
     Names { kind: SubscriptionKind, pattern: &'a [u8] },
 }
 
@@ -43,9 +44,9 @@ pub enum PubSubResponse {
     Names(Vec<ChannelName>),
 }
 
-/// The first byte of an encoded message or reply. `CHANNEL` and `PATTERN` both stand for a `SubscriberDelta`,
-/// depending on its topic. `NAMES` is used both for the request `Names` and for the reply to it. `DONE` and
-/// `NUMBER` are the codes of the other two replies.
+/// The first byte of an encoded message or reply. A `SubscriberDelta` has the code `CHANNEL_DELTA` or
+/// `PATTERN_DELTA`, depending on its topic. `CHANNEL_NAMES` is used both for the request `ChannelNames` and
+/// for the reply to it. `DONE` and `NUMBER` are the codes of the other two replies.
 mod code {
     pub(super) const RESYNC_START: u8 = 0;
     pub(super) const CHANNEL: u8 = 1;

@@ -70,8 +70,8 @@ impl RemoteSubscriptions {
         }
     }
 
-    /// Recomputes `unsynced`: the nodes on which at least one worker has not completed a resync for the epoch
-    /// of `view`.
+    /// Recomputes `unsynced_nodes`: the nodes on which at least one worker has not completed a resync for the
+    /// epoch of `view`.
     pub(super) fn update_unsynced(&mut self, view: &RoutingView) {
         let mut resyncs = BTreeMap::<NodeId, (BTreeSet<u16>, u16)>::new();
         for announcements in self.sources.values() {
@@ -97,7 +97,7 @@ impl RemoteSubscriptions {
         self.unsynced.iter().copied()
     }
 
-    /// The nodes that have announced anything.
+    /// The nodes from which this node has received announcements. A node appears once for each link.
     pub(super) fn announcing_nodes(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.sources.values().map(|announcements| announcements.from)
     }
@@ -139,8 +139,9 @@ impl RemoteSubscriptions {
             recipients.clients += count;
         };
         self.subscribers_of(&topic).for_each(&mut add);
-        // The same pattern is often announced by many nodes. Equal patterns are adjacent in `counts`, so
-        // remembering the last result is enough to match each pattern against the channel only once.
+        // The same pattern is often announced by many nodes. Equal patterns are adjacent in
+        // `subscriber_counts`, so remembering the last result is enough to match each pattern against the
+        // channel only once.
         let mut last: Option<(&ChannelName, bool)> = None;
         for (pattern, source, count) in self.all_patterns().filter(|_| kind == SubscriptionKind::Channel) {
             let cached = last.filter(|(cached, _)| *cached == pattern);

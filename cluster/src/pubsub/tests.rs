@@ -166,9 +166,9 @@ impl Cluster {
         expected
     }
 
-    /// Checks that every node routes a message to all other nodes that have a subscriber for that message.
-    /// The check skips a subscriber's node while any link from that node to the routing node is down or still
-    /// has announcements in flight.
+    /// Checks that every node routes a message to all other nodes that have a subscriber for that message. A
+    /// node is exempt from routing to a peer while any link from that peer is down or still has announcements
+    /// in flight.
     fn assert_no_subscriber_is_missed(&self) {
         for (kind, name) in [SubscriptionKind::Channel, SubscriptionKind::Shard]
             .into_iter()
@@ -291,7 +291,7 @@ proptest! {
 }
 
 #[test]
-fn every_message_is_routed_to_a_node_whose_resync_is_incomplete() {
+fn a_node_receives_every_published_message_until_its_resync_is_complete() {
     let (mut announcer, mut receiver) = (PubSubRouter::default(), PubSubRouter::default());
     announcer.set_view(routing_view(NodeId(1), 4));
     receiver.set_view(routing_view(NodeId(2), 4));

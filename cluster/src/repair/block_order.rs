@@ -9,8 +9,9 @@
 //! already received the block's rows.
 //!
 //! Rounds only define an order, and are not synchronized between pairs. If a pair starts late or runs slowly,
-//! two sessions of a node can still be in the same block at once. To limit duplicate transfers in that case,
-//! each [session](super::session) compares the ranges within a block in its own random order.
+//! two sessions of a node can still be comparing the same block at the same time. To limit duplicate
+//! transfers in that case, each [session](super::session) compares the ranges within a block in its own
+//! random order.
 
 use gyre_storage::{SLOTS, Slot, SlotSet};
 
@@ -23,7 +24,8 @@ pub(super) const BLOCK_SLOTS: usize = SLOTS_PER_BLOCK as usize;
 /// The block order of one pair of nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct BlockOrder {
-    /// The round in which this pair compares block 0, before it is reduced modulo `round_count`.
+    /// The sum of the two nodes' indexes in the list of members. This pair compares a block in round `(block
+    /// + round_offset) % round_count`.
     first_round: usize,
     /// Number of rounds, which equals the number of members of the ring.
     round_count: usize,
@@ -100,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn take_returns_each_slot_once_and_in_block_order() {
+    fn each_slot_is_taken_once_and_in_block_order() {
         let (block_order, mut remaining) = (block_order(3, 0, 1), SlotSet::all());
         remaining.remove(2 * SLOTS_PER_BLOCK);
         let first = block_order.take(&mut remaining, 3);
@@ -108,7 +110,7 @@ mod tests {
         assert_eq!(first.iter().collect::<Vec<_>>(), [1, 2, 3].map(|slot| 2 * SLOTS_PER_BLOCK + slot));
         assert_eq!(remaining.len(), usize::from(SLOTS) - 4);
         let block = block_order.take(&mut remaining, usize::MAX);
-        assert_eq!(block.len(), usize::from(SLOTS_PER_BLOCK) - 4, "`take` stops at the end of the block");
+        assert_eq!(block.len(), usize::from(SLOTS_PER_BLOCK) - 4, "the slots must be from one block");
         while !remaining.is_empty() {
             assert!(!block_order.take(&mut remaining, 1_000).is_empty());
         }

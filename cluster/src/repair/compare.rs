@@ -20,8 +20,8 @@ use super::work::{
 const SMALL_RANGE_KEYS_MAX: u64 = 8;
 /// Target average number of keys per subrange after a split.
 const KEYS_PER_SUBRANGE: u64 = 4;
-/// If the ratio between the two replicas' key counts in a range exceeds this value, nearly all subranges
-/// would differ, so the range is listed without being split.
+/// If one replica has more than this many times as many keys in a range as the other replica, nearly all
+/// subranges would differ, so the range is listed without being split.
 const IMBALANCE_RATIO: u64 = 4;
 /// Target number of keys per subrange when a range has too many keys to be listed in one step. The target is
 /// below the number of keys that fit in a step, because some subranges get more keys than the average.
@@ -50,7 +50,7 @@ pub(super) fn task_for(range: PrefixRange, ours: RangeDigest, theirs: RangeDiges
         return Some(RangeTask::List(range, more_keys));
     }
     let parts = (more_keys / KEYS_PER_SUBRANGE).clamp(2, u64::from(PARTS_MAX)).min(prefixes);
-    // `parts` is at most `PARTS_MAX`, so the conversion cannot fail.
+    // `part_count` is at most `PARTS_MAX`, so the conversion cannot fail.
     Some(RangeTask::Split(Split { range, parts: u8::try_from(parts).unwrap_or(PARTS_MAX) }))
 }
 
@@ -95,8 +95,8 @@ pub(super) fn batches(tasks: impl Iterator<Item = RangeTask>) -> Vec<Batch> {
 fn split_oversized_list_task(task: RangeTask) -> Vec<RangeTask> {
     match task {
         RangeTask::List(range, keys) if keys > LISTED_KEYS_MAX as u64 => {
-            // Keys are distributed about evenly, so most subranges fit in one step. `keys` may come from the
-            // peer, which could report any number, so cap the number of subranges.
+            // Keys are distributed about evenly, so most subranges fit in one step. `key_count` may come from
+            // the peer, which could report any number, so cap the number of subranges.
             let parts = (keys / KEYS_PER_LISTED_SUBRANGE).min(LISTS_MAX as u64).min(range.end - range.from);
             divide_range(range, parts).map(|part| RangeTask::List(part, keys / parts)).collect()
         }
@@ -104,8 +104,8 @@ fn split_oversized_list_task(task: RangeTask) -> Vec<RangeTask> {
     }
 }
 
-/// The keys that differ between the two replicas. `pull` holds the keys to fetch from the peer, and `push`
-/// holds the keys to send to the peer.
+/// The keys that differ between the two replicas. `to_pull` holds the keys to fetch from the peer, and
+/// `to_push` holds the keys to send to the peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Difference {
     pub(super) pull: Vec<KeyRequest>,
@@ -141,7 +141,7 @@ struct DifferingHashes {
 
 /// Compares two key lists that are sorted by hash. If both replicas have a key but its digests differ, the
 /// replica with the newer version sends its record. The receiver then reports whether it has rows that the
-/// sender lacks, and those are sent back later.
+/// sender lacks, and sends those rows back later.
 fn diff_lists(ours: &[KeyEntry], theirs: &[KeyEntry]) -> DifferingHashes {
     let mut hashes = DifferingHashes::default();
     let (mut ours, mut theirs) = (ours.iter().peekable(), theirs.iter().peekable());
@@ -175,8 +175,8 @@ fn diff_lists(ours: &[KeyEntry], theirs: &[KeyEntry]) -> DifferingHashes {
 }
 
 /// Divides the requested `ranges` into those that a page covers and those that remain. A *page* is the output
-/// of one step. Its size is limited, so it may cover only the beginning of `ranges`. `next` is where the page
-/// ends, or `None` if it covers everything.
+/// of one step. Its size is limited, so it may cover only the beginning of `ranges`. `page_end` is where the
+/// page ends, or `None` if the page covers all of `ranges`.
 pub(super) fn split_at_page_end(
     ranges: &[PrefixRange],
     next: Option<PageEnd>,
@@ -302,7 +302,7 @@ mod tests {
                     }
                     Batch::List(ranges, keys) => {
                         prop_assert!((1..=LISTS_MAX).contains(&ranges.len()));
-                        prop_assert!(keys <= LISTED_KEYS_MAX as u64 || ranges.len() == 1, "{keys} keys of {ranges:?}");
+                        prop_assert!(keys <= LISTED_KEYS_MAX as u64 || ranges.len() == 1, "{keys} keys in {ranges:?}");
                         lists.extend(ranges.iter().flat_map(|range| range.from..range.end));
                     }
                 }

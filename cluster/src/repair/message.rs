@@ -36,6 +36,8 @@
 //! - An optional field is the byte 0, or the byte 1 followed by the field.
 //! - A key entry summarizes one key: `hash u64 | digest u64 | version | is large u8`. The last field is 1 if
 //!   the key holds a large collection.
+//! - `mark` asks the peer to mark slots for repair, and `marked` confirms that it has done so. `merged` lists
+//!   the records of a `merge` request for whose keys the peer has rows that the requester lacks.
 //! - A page end says where an output stops if it could not cover all requested ranges. It is optional, and
 //!   consists of `range index u16 | prefix varint`.
 //! - A key record is the database number (`u8`), then the key and the record, each as a varint length
@@ -85,8 +87,8 @@ pub enum RepairMessage {
     /// The result of a step.
     Response {
         id: u64,
-        /// The ID of the replying process, which changes on every restart. It lets the requester detect a
-        /// restart, in which the replying node may have lost rows.
+        /// The ID of the replying process, which changes on every restart. The requester must detect a
+        /// restart, because the replying node may have lost rows when it stopped.
         process_id: u64,
         /// The replying node's hybrid logical clock at the start of the step.
         clock: Hlc,
@@ -102,19 +104,19 @@ pub enum RepairMessage {
         process_id: u64,
         /// When the comparison started: the lower of the two nodes' clocks at that moment.
         clock: Hlc,
-        /// The slots, in ascending order.
+        /// The slots, as ascending runs of consecutive slot numbers.
         runs: Vec<SlotRun>,
     },
     /// Asks the receiver to compare these slots with the sender soon. Only one node of each pair, the
     /// *initiator*, starts sessions, so the other node has to ask for one.
     RequestSession {
-        /// The slots, in ascending order.
+        /// The slots, as ascending runs of consecutive slot numbers.
         runs: Vec<SlotRun>,
     },
     /// An operator's repair request: the receiver is to compare these slots soon, with every peer that shares
     /// any of them.
     RepairSlots {
-        /// The slots, in ascending order.
+        /// The slots, as ascending runs of consecutive slot numbers.
         runs: Vec<SlotRun>,
     },
 }
@@ -303,8 +305,8 @@ fn put_u64_list(out: &mut Vec<u8>, numbers: &[u64]) {
     numbers.iter().for_each(|&number| put_u64(out, number));
 }
 
-/// Decodes a `KeyRequest` of at most `remaining` hashes, and subtracts the number of decoded hashes from
-/// `remaining`.
+/// Decodes a `KeyRequest` of at most `hashes_left` hashes, and subtracts the number of decoded hashes from
+/// `hashes_left`.
 fn read_key_request(
     reader: &mut Reader<'_>,
     ranges: &mut RangeDeltaCodec,

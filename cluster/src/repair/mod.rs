@@ -19,9 +19,9 @@
 //! sessions, so a pair runs one session at a time. A session consists of *steps*: single operations on the
 //! store of either node ([`RepairWork`]), such as computing digests or merging records. The other node
 //! [serves](serve) each step that the initiator requests, and keeps no state between steps. The initiator
-//! needs little memory: it traverses the tree depth first, and holds only the ranges that are pending along
-//! the current path and the records of one step. One token bucket per node limits the rate of all steps:
-//! those of the sessions that the node initiates, and those that it serves for its peers.
+//! needs little memory: it traverses the tree depth first, so it holds only the records of one step, and the
+//! ranges that it has yet to compare at each level of the current path. One token bucket per node limits the
+//! rate of all steps: those of the sessions that the node initiates, and those that it serves for its peers.
 //!
 //! A [session](session) processes the slots in *portions*: groups of slots with a limited number of keys.
 //! When a portion is complete, its slots are *verified* as of the time at which the portion started: both
@@ -95,11 +95,11 @@ pub struct RepairConfig {
     /// The ID of this process. It changes on every restart.
     pub process_id: u64,
     /// The actor ID under which this process writes counter and sibling cells. The handoff of orphaned rows
-    /// does not delete records that have a cell of this process, because the process computes the cell's next
-    /// row from its local copy.
+    /// does not delete a record in which this process has written such a cell, because this process computes
+    /// the cell's next row from its local copy.
     pub actor: u64,
-    /// Interval between the sessions of a pair. If zero, sessions run only on request and for slots marked
-    /// for repair.
+    /// Interval between the sessions of a pair. If it is zero, sessions run only on request and for slots
+    /// marked for repair.
     pub interval: Duration,
     /// The number of records per second that this node may send and receive in total; at least 1.
     pub rate: u32,
@@ -112,7 +112,7 @@ impl RepairConfig {
     }
 }
 
-/// Matches the result of a step to its request. Opaque to the shell.
+/// An ID by which the result of a step is matched to its request. The shell passes it back unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WorkId(Requester);
 
@@ -151,9 +151,9 @@ pub enum RepairEffect {
     /// Delete these records, which this node held as a fallback and has now handed off to their replicas
     /// ([`Store::delete_fallback_rows`](gyre_storage::Store::delete_fallback_rows)). No result is expected.
     DeleteRecords(Vec<KeyRecord>),
-    /// Persist these encoded [`VerifiedTimes`]. They must not become durable before the rows that were
-    /// committed earlier, because after a crash they would then claim that this node holds rows that it has
-    /// lost. Pass the result to [`Repair::on_saved`].
+    /// Persist these encoded [`VerifiedTimes`]. All rows that were committed earlier must become durable
+    /// first. Otherwise a crash could lose those rows, while the persisted times still state that this node
+    /// holds them. Pass the result to [`Repair::on_saved`].
     Save(Vec<u8>),
     /// Log that a session has ended.
     SessionEnded {
@@ -169,9 +169,10 @@ pub enum RepairEffect {
 struct RepairMark {
     /// The timestamp of the newest row that some replica has missed. It is stored with the mark.
     missed_hlc: Hlc,
-    /// When this node first read the mark, with its current `missed_hlc`, from the store. `seen_hlc` is that
-    /// time on the hybrid logical clock, and `seen_at` is the same time on the monotonic clock. The rows that
-    /// caused the mark were stored before then, so any comparison of the slot that starts later covers them.
+    /// When this node first read the mark, with its current `missed_hlc`, from the store. `first_read_hlc` is
+    /// that time on the hybrid logical clock, and `first_read_at` is the same time on the monotonic clock.
+    /// The rows that caused the mark were stored before then, so any comparison of the slot that starts later
+    /// covers them.
     seen_hlc: Hlc,
     seen_at: MonoMicros,
 }
@@ -181,7 +182,7 @@ struct RepairMark {
 pub struct Repair {
     config: RepairConfig,
     ring: Arc<Ring>,
-    /// The slots this node is a replica of.
+    /// The slots of which this node is a replica.
     own_slots: SlotSet,
     pairs: BTreeMap<NodeId, Pair>,
     /// Live peers, whether or not they share slots with this node.
@@ -189,7 +190,7 @@ pub struct Repair {
     /// Expired members ([`crate::topology::MemberExpiry`]). They will rejoin empty, so the handoff of
     /// orphaned rows does not wait for them.
     expired_members: BTreeSet<NodeId>,
-    /// The current verified times, which may not be persisted yet.
+    /// The current verified times, which might not have been persisted yet.
     verified: VerifiedTimes,
     /// The verified times that were last persisted.
     durable_verified: Arc<VerifiedTimes>,
@@ -211,7 +212,7 @@ pub struct Repair {
 }
 
 impl Repair {
-    /// Creates the state machine from the persisted `verified` times. Every peer is considered down until
+    /// Creates the state machine from the persisted `verified_times`. Every peer is considered down until
     /// [`peer_up`](Repair::peer_up) is called for it.
     pub fn new(config: RepairConfig, ring: Arc<Ring>, verified: VerifiedTimes, now: MonoMicros) -> Repair {
         let mut repair = Repair {
@@ -336,9 +337,9 @@ impl Repair {
         count
     }
 
-    /// Like [`request`](Repair::request), but also asks the other live replicas of `slots` to compare those
-    /// slots with each other. Returns the number of live nodes that are replicas of any of `slots`, which may
-    /// include this node.
+    /// Like [`request_repair`](Repair::request_repair), but also asks the other live replicas of `slots` to
+    /// compare those slots with each other. Returns the number of live nodes that are replicas of any of
+    /// `slots`, which may include this node.
     pub fn request_everywhere(&mut self, slots: &SlotSet, effects: &mut Vec<RepairEffect>) -> usize {
         let mut replicas: BTreeSet<NodeId> = BTreeSet::new();
         slots.iter().for_each(|slot| replicas.extend(self.ring.replicas(slot)));

@@ -3,9 +3,9 @@
 //! the replicas.
 //!
 //! Such a mark arises in two cases: the node acted as a fallback for replicas that were down, but had no
-//! space to store a hint; or it coordinated a write and could not ask any node to hold a hint. The rows that
-//! the node holds in such a slot may then exist nowhere else, and the replicas of the slot may differ from
-//! each other.
+//! space to store a hint; or it coordinated a write that a replica missed, and no node was available to hold
+//! the hint. The rows that the node holds in such a slot may then exist nowhere else, and the replicas of the
+//! slot may differ from each other.
 //!
 //! The node sends all of its records in these slots to every replica, which stores the rows that it lacks.
 //! The node deletes its own copy of a record once all replicas have stored it. Finally it asks every replica
@@ -39,8 +39,8 @@ const HANDOFF_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause after a failed handoff.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// The *step* of a handoff: the operation, on this node's store or on a replica's, whose result the handoff
-/// is waiting for.
+/// The current *step* of a handoff: the operation whose result the handoff is waiting for. A step runs on the
+/// store of this node or of a replica.
 #[derive(Debug)]
 enum HandoffStep {
     Idle,
@@ -63,7 +63,7 @@ enum HandoffStep {
     },
 }
 
-/// The handoff of a group of slots with the same replicas.
+/// The handoff of a group of slots that all have the same replicas.
 #[derive(Debug)]
 pub(super) struct OrphanHandoff {
     /// The slots, each with the timestamp of its repair mark.
@@ -81,8 +81,8 @@ pub(super) struct OrphanHandoff {
     pub(super) deadline: MonoMicros,
 }
 
-/// A sorted list of replicas, and the marked slots that have those replicas, each with the timestamp of its
-/// repair mark.
+/// A sorted list of replicas, and a list of marked slots that have those replicas. Each slot is paired with
+/// the timestamp of its repair mark.
 type SlotGroup = (Vec<NodeId>, Vec<(Slot, Hlc)>);
 
 impl OrphanHandoff {

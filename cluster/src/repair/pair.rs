@@ -9,8 +9,8 @@ use super::session::{PORTION_KEYS_MAX, RepairError, RepairSession};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
-/// Delay of a pair's first session, so that the session does not add to the load of a node that has just
-/// started.
+/// The delay before a pair's first session, so that the session does not add to the load of a node that has
+/// just started.
 const FIRST_SESSION_DELAY: Duration = Duration::from_secs(5);
 /// Upper bound of the jitter that is added to [`FIRST_SESSION_DELAY`], so that pairs do not all start at
 /// once.
@@ -47,7 +47,7 @@ pub(super) struct Pair {
     /// Number of consecutive failed sessions.
     pub(super) failures: u32,
     pub(super) last_error: Option<RepairError>,
-    /// When the peer was last asked to start a session for `requested_slots`.
+    /// When this node last asked the peer to start a session for `requested_slots`.
     pub(super) session_requested_at: Option<MonoMicros>,
     /// When a session last finished bringing a group of slots in sync.
     pub(super) verified_at: Option<MonoMicros>,

@@ -3,26 +3,26 @@
 
 use crate::time::MonoMicros;
 
-/// Cost of sending or storing a record, in tokens. The configured rate is in records per second, so the
-/// bucket gains `rate * RECORD_COST` tokens per second. A record costs several tokens so that the two cheaper
-/// operations below can cost a fraction of a record.
+/// Cost of sending or storing a record, in tokens. The bucket gains `records_per_second * RECORD_COST` tokens
+/// per second. A record costs several tokens so that the two cheaper operations below can cost a fraction of
+/// a record.
 const RECORD_COST: i64 = 64;
 /// Cost of including a key in the list of keys that two replicas compare, which requires reading the key from
 /// the store.
 const KEY_COST: i64 = 8;
 /// Cost of comparing one subrange of the ring, which requires reading a few Merkle digests.
 const SUBRANGE_COST: i64 = 1;
-/// The bucket holds at most the tokens for `rate / BURST_DIVISOR` records, which limits the burst after an
-/// idle period.
+/// The bucket holds at most the tokens for `records_per_second / BURST_DIVISOR` records, which limits the
+/// burst after an idle period.
 const BURST_DIVISOR: i64 = 10;
 const MICROS_PER_SECOND: i64 = 1_000_000;
 
 /// A token bucket whose balance can become negative. A step (one operation of a session) may start whenever
 /// the balance is positive, and is then charged in full. Even a step that costs more than the bucket's
-/// capacity can therefore run, and later steps wait correspondingly longer.
+/// capacity can therefore run. The next step then waits until the balance is positive again.
 #[derive(Debug)]
 pub(super) struct RateLimiter {
-    /// Records per second.
+    /// The configured rate limit.
     rate: i64,
     /// The balance, in millionths of a token.
     balance: i64,
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_average_rate_is_kept_even_if_each_step_exceeds_the_bucket_capacity() {
+    fn the_average_rate_matches_the_limit_even_if_each_step_exceeds_the_bucket_capacity() {
         let mut rate_limiter = RateLimiter::new(1_000, MonoMicros(0));
         let mut sent = 0;
         for ms in 1..=10_000u64 {

@@ -24,8 +24,9 @@ const SESSIONS_MAX: usize = 4;
 /// recompute the outdated Merkle digests of many keys, and may wait in the queue of a peer that is busy with
 /// requests from other nodes.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often a node repeats its request that the initiator start a session. The initiator may have ignored
-/// the request, because its ring did not yet show that the two nodes share the slots.
+/// How often a node that is not the initiator repeats its request for a session. The initiator may have
+/// ignored an earlier request, because the initiator's ring did not yet show that the two nodes share the
+/// slots.
 const REQUEST_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// Interval between calls of [`Repair::tick`] while some work is waiting for the rate limiter.
 const TICK_INTERVAL_BUSY: Duration = Duration::from_millis(20);
@@ -78,6 +79,8 @@ impl Repair {
                 ready.push((pair.requested_slots.is_empty(), pair.due_at, peer));
             }
         }
+        // Pairs with requested slots come first. Otherwise, pairs are ordered by the time at which they are
+        // due.
         ready.sort_unstable();
         for (_, _, peer) in ready {
             if running >= SESSIONS_MAX {
@@ -107,8 +110,8 @@ impl Repair {
         }
     }
 
-    /// Asks peers to start sessions. This is necessary for a pair in which slots are waiting to be compared
-    /// (`requested_slots`) and in which the peer, not this node, is the initiator.
+    /// Asks peers to start sessions. If slots are waiting to be compared (`requested_slots`) and the peer is
+    /// the pair's initiator, this node cannot start the session itself.
     fn request_sessions(&mut self, now: MonoMicros, effects: &mut Vec<RepairEffect>) {
         let is_due = |pair: &Pair| {
             let is_retry_due =
@@ -294,8 +297,8 @@ impl Repair {
     /// been verified with all other replicas since it was marked.
     ///
     /// A slot is not scheduled while one of its replicas is down. That replica is most likely the one that
-    /// missed rows, and the slot keeps being marked again during the outage, so sessions among the other
-    /// replicas would be wasted.
+    /// missed rows, and each further write that it misses can mark the slot again, so sessions among the
+    /// other replicas would be wasted.
     pub(super) fn schedule_marked_slots(&mut self, effects: &mut Vec<RepairEffect>) {
         let mut requested: BTreeMap<NodeId, SlotSet> = BTreeMap::new();
         let mut repaired: Vec<(Slot, Hlc)> = Vec::new();
@@ -311,10 +314,10 @@ impl Repair {
                 continue;
             }
             for peer in unverified {
-                let is_in_progress = self.pairs.get(&peer).and_then(|pair| pair.session.as_ref());
-                let is_in_progress = is_in_progress.is_some_and(|session| {
-                    session.started_at > mark.seen_at && session.has_yet_to_complete(slot)
-                });
+                let is_in_progress =
+                    self.pairs.get(&peer).and_then(|pair| pair.session.as_ref()).is_some_and(|session| {
+                        session.started_at > mark.seen_at && session.has_yet_to_complete(slot)
+                    });
                 if !is_in_progress {
                     requested.entry(peer).or_default().insert(slot);
                 }

@@ -24,12 +24,13 @@ const WAITING_PER_PEER_MAX: usize = 4;
 /// The queue of steps that peers have requested.
 #[derive(Debug, Default)]
 pub(super) struct ServeQueue {
+    /// The steps that have not started yet, each with the requesting peer and the request ID.
     waiting: VecDeque<(NodeId, u64, RepairWork)>,
     running: usize,
 }
 
 impl ServeQueue {
-    /// Whether steps are waiting for the rate limiter, as opposed to the concurrency limit.
+    /// Whether queued steps are being delayed by the rate limiter, rather than by the concurrency limit.
     pub(super) fn is_throttled(&self) -> bool {
         !self.waiting.is_empty() && self.running < RUNNING_MAX
     }
@@ -72,9 +73,9 @@ impl Repair {
         self.serve_queued_steps(now, clock, effects);
     }
 
-    /// Whether `from` may request `work`. Only another replica of a slot may read the slot's rows. Any member
-    /// of the ring may send rows for the slots of which this node is a replica, or mark those slots for
-    /// repair, because any member may have stored such rows as a fallback.
+    /// Whether `from` may request `work`. Only another replica of a slot may read the slot's rows. In
+    /// contrast, any member of the ring may send rows for this node's slots, or mark those slots for repair,
+    /// because any member may have stored such rows while it acted as a fallback.
     fn is_authorized(&self, from: NodeId, work: &RepairWork) -> bool {
         match work {
             RepairWork::Merge(_) | RepairWork::Mark(_) => {

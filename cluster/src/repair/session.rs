@@ -91,10 +91,10 @@ pub(super) enum NextAction {
         /// The peer's step.
         remote: Option<RepairWork>,
     },
-    /// These slots are in sync as of `clock`. Notify the peer.
+    /// These slots are in sync as of `verified_time`. Notify the peer.
     Verified {
         runs: Vec<SlotRun>,
-        /// A time at which neither side had started to read the rows of these slots.
+        /// The start time of the portion. Neither side read any rows of these slots before this time.
         clock: Hlc,
         /// The ID of the peer's process.
         process_id: u64,
@@ -159,7 +159,7 @@ enum PendingStep {
 #[derive(Debug)]
 struct Portion {
     slots: SlotSet,
-    /// The local clock (`clock`) and the peer's (`peer_clock`), each taken before that side read any rows.
+    /// The time on each side's hybrid logical clock just before that side first read rows of this portion.
     clock: Hlc,
     peer_clock: Option<Hlc>,
     /// A stack of the ranges that have yet to be split or listed, grouped into batches that each fit in one
@@ -189,15 +189,15 @@ pub(super) struct RepairSession {
     portion_slots: usize,
     portion_keys_max: u64,
     step: PendingStep,
-    /// The ID of the peer's process, from its first reply. Another ID in a later reply means that the peer
-    /// has restarted.
+    /// The ID of the peer's process, from the peer's first reply. A different ID in a later reply means that
+    /// the peer has restarted.
     process_id: Option<u64>,
     pub(super) stats: TransferStats,
     pub(super) started_at: MonoMicros,
 }
 
 impl RepairSession {
-    /// Starts a session over `slots`, in `block_order` and in portions of about `portion_keys_max` keys.
+    /// Starts a session over `slots`, in `block_order` and in portions of about `portion_keys_target` keys.
     /// `rng` randomizes the order in which the differing ranges of a portion are processed.
     pub(super) fn new(
         slots: SlotSet,
@@ -344,8 +344,8 @@ impl RepairSession {
         NextAction::Verified { runs: portion.slots.runs(), clock, process_id }
     }
 
-    /// Handles a reply from the peer. `clock` is the peer's clock before it read its rows, and `process_id`
-    /// is the ID of its process.
+    /// Handles a reply from the peer. `peer_clock` is the time on the peer's clock before the peer read its
+    /// rows.
     pub(super) fn on_remote_output(
         &mut self,
         process_id: u64,
@@ -386,6 +386,7 @@ impl RepairSession {
             }
             (PendingStep::Elements(request), WorkOutput::Elements { entry, next }) => {
                 self.requeue_elements(request, next, true)?;
+                // Elements are sent in both directions anyway, so `true` prevents a needless second round.
                 self.store(Vec::from_iter(entry), true)
             }
             (PendingStep::Fetch { requests, is_second_round }, WorkOutput::Records { entries, next }) => {
@@ -486,7 +487,7 @@ impl RepairSession {
     }
 
     /// Handles one side's digests of the buckets (groups of elements) of the large collection `key`.
-    /// `other_side_digests` holds those of the other side, if they have arrived.
+    /// `other_side_digests` holds the other side's digests, if they have already arrived.
     fn on_bucket_digests(
         &mut self,
         key: LargeKey,

@@ -19,12 +19,12 @@ pub(super) struct TransferQueue {
 }
 
 impl TransferQueue {
-    /// Adds keys of the first round.
+    /// Queues keys for the first round.
     pub(super) fn add(&mut self, requests: impl IntoIterator<Item = KeyRequest>) {
         self.requests.extend(requests.into_iter().map(|request| (request, false)));
     }
 
-    /// Adds keys of the second round.
+    /// Queues keys for the second round.
     pub(super) fn add_second_round(&mut self, requests: impl IntoIterator<Item = KeyRequest>) {
         self.requests.extend(requests.into_iter().map(|request| (request, true)));
     }
@@ -53,8 +53,8 @@ impl TransferQueue {
     }
 }
 
-/// Returns requests for the keys in `requests` that still have to be fetched. The response to `requests` was
-/// one page of records, which contains `entries` and ends at `next`.
+/// Returns new requests for the keys that `requests` asked for but that did not fit in the response. The
+/// response was one page of records, which contains `entries` and ends at `page_end`.
 pub(super) fn remaining_requests(
     requests: &[KeyRequest],
     next: Option<PageEnd>,

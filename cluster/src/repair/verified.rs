@@ -1,6 +1,6 @@
 //! *Verified times*, which record how recently anti-entropy has synchronized this node with each peer. There
-//! is one verified time for each combination of a slot and a peer. Every row of the slot that either of the
-//! two nodes held before that time is now on both nodes.
+//! is one verified time for each combination of a slot and a peer. Every row of the slot that this node or
+//! the peer held before that time is now on both nodes.
 //!
 //! The times are persisted as one metadata record, with one entry for each peer and *run* (a range of
 //! adjacent slots that have the same verified time):
@@ -35,9 +35,9 @@ pub struct VerifiedSlot {
 }
 
 impl VerifiedSlot {
-    /// The time up to which the slot is verified against every other replica. It is [`Hlc::ZERO`] if the slot
-    /// has never been compared with one of those replicas, and the maximum timestamp if there is no other
-    /// replica.
+    /// The oldest of the slot's verified times: up to this time, the slot is in sync with every other
+    /// replica. It is [`Hlc::ZERO`] if the slot has never been compared with one of those replicas, and the
+    /// maximum timestamp if there is no other replica.
     pub fn min_time(&self) -> Hlc {
         self.peers.iter().map(|&(_, clock)| clock).min().unwrap_or(Hlc(u64::MAX))
     }
@@ -49,7 +49,7 @@ impl VerifiedSlot {
 pub struct VerifiedTimes(BTreeMap<NodeId, Vec<(SlotRun, Hlc)>>);
 
 impl VerifiedTimes {
-    /// Records that the slots in `runs` are in sync with `peer` as of `clock`.
+    /// Records that the slots in `runs` are in sync with `peer` as of `time`.
     pub fn record(&mut self, peer: NodeId, runs: &[SlotRun], clock: Hlc) {
         let peer_runs = self.0.entry(peer).or_default();
         for &run in runs {
@@ -57,7 +57,8 @@ impl VerifiedTimes {
         }
     }
 
-    /// The verified time of `slot` with `peer`; [`Hlc::ZERO`] if never verified.
+    /// The verified time of `slot` with `peer`, or [`Hlc::ZERO`] if the slot has never been compared with
+    /// that peer.
     pub fn get(&self, slot: Slot, peer: NodeId) -> Hlc {
         let runs = self.0.get(&peer).map(Vec::as_slice).unwrap_or_default();
         let index = runs.partition_point(|(run, _)| run.last < slot);
@@ -72,7 +73,7 @@ impl VerifiedTimes {
         ring.is_replica(node, slot).then_some(VerifiedSlot { peers })
     }
 
-    /// The slots that are verified with `peer` as of `clock` or later.
+    /// The slots whose verified time with `peer` is `cutoff` or later.
     pub fn slots_verified_since(&self, peer: NodeId, clock: Hlc) -> SlotSet {
         let runs = self.0.get(&peer).map(Vec::as_slice).unwrap_or_default();
         let recent = runs.iter().filter(|(_, time)| *time >= clock);
@@ -91,9 +92,8 @@ impl VerifiedTimes {
         runs.iter().filter_map(|&(run, clock)| Some((clock, first(run)?))).min()
     }
 
-    /// Drops the verified time of a slot with a peer unless both `node` and that peer are still replicas of
-    /// the slot. If the peer later becomes a replica of the slot again, the slot must be compared with it
-    /// again.
+    /// Keeps the verified time for a slot and a peer only if both `node` and that peer are still replicas of
+    /// the slot. If they later share the slot again, they must compare it anew.
     pub fn retain_replicas(&mut self, ring: &Ring, node: NodeId) {
         for (&peer, runs) in &mut self.0 {
             let mut retained = Vec::new();
@@ -147,10 +147,10 @@ impl VerifiedTimes {
     }
 }
 
-/// Raises the times of the slots in `run` to at least `clock`.
+/// Raises the times of the slots in `run` to at least `time`.
 fn raise(runs: &mut Vec<(SlotRun, Hlc)>, run: SlotRun, clock: Hlc) {
     let (first, last) = (u32::from(run.first), u32::from(run.last));
-    // The first slot of `run` that has not been added to `raised` yet.
+    // The first slot of `run` that has not been added to `updated_runs` yet.
     let mut next = first;
     let mut raised = Vec::with_capacity(runs.len() + 2);
     for (existing, existing_time) in std::mem::take(runs) {
@@ -172,8 +172,8 @@ fn raise(runs: &mut Vec<(SlotRun, Hlc)>, run: SlotRun, clock: Hlc) {
     *runs = raised;
 }
 
-/// Appends the slots `first..=last` with the time `clock`, unless that range is empty. Extends the last run
-/// instead if it is adjacent and has the same time.
+/// Appends the slots `first..=last` to `runs` with the verified time `time`, unless that range is empty. If
+/// the last run is adjacent and has the same time, extends that run instead.
 fn push_run(runs: &mut Vec<(SlotRun, Hlc)>, first: u32, last: u32, clock: Hlc) {
     let (Ok(first), Ok(last)) = (Slot::try_from(first), Slot::try_from(last)) else { return };
     if first > last {
@@ -239,11 +239,11 @@ mod tests {
             prop_assert!(runs.windows(2).all(|pair| {
                 let ((a, time), (b, other)) = (pair[0], pair[1]);
                 a.last < b.first && (a.last + 1 < b.first || time != other)
-            }), "runs must be maximal: {:?}", runs);
+            }), "adjacent runs with the same time must be merged: {:?}", runs);
         }
 
         #[test]
-        fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
+        fn decoding_arbitrary_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
             let _ = VerifiedTimes::decode(&bytes);
         }
     }
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn times_never_decrease_and_an_uncompared_replica_counts_as_zero() {
+    fn verified_times_never_decrease_and_are_zero_for_a_replica_that_was_never_compared() {
         let (ring, node) = (ring(3, 3), NodeId(1));
         let mut verified = VerifiedTimes::default();
         verified.record(NodeId(2), &[run(5, 9)], Hlc(7));

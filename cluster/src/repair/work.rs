@@ -14,7 +14,7 @@ use gyre_storage::{
 
 use super::replica::ReplicaStore;
 
-/// Maximum number of [`Split`]s in one step, that is, of ranges whose subranges are compared.
+/// Maximum number of ranges that one step splits into subranges (see [`Split`]).
 pub(super) const SPLITS_MAX: usize = 128;
 /// Maximum number of subranges per split.
 pub(super) const PARTS_MAX: u8 = 16;
@@ -36,7 +36,7 @@ pub(super) const BYTES_MAX: usize = 256 << 10;
 /// Soft limit on the memory used by the elements of one step, in bytes.
 const ELEMENTS_BYTES_MAX: usize = 4 << 20;
 
-/// A range divided into equal subranges, its *parts*.
+/// A range divided into subranges of equal length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Split {
     pub range: PrefixRange,
@@ -51,7 +51,7 @@ impl Split {
     }
 }
 
-/// Divides `range` into `count` ascending subranges of equal length, up to rounding.
+/// Divides `range` into `count` subranges, in ascending order. Their lengths differ by at most one.
 pub(super) fn divide_range(range: PrefixRange, count: u64) -> impl Iterator<Item = PrefixRange> {
     let length = range.end - range.from;
     let boundary = move |index: u64| range.from + length * index / count;
@@ -79,7 +79,7 @@ impl KeyEntry {
 }
 
 /// The position in a list of ranges at which a page of results ends. The page covers all ranges before
-/// `index`, and the prefixes below `prefix` in the range at `index`.
+/// `range_index`, and the prefixes below `prefix` in the range at `range_index`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PageEnd {
     /// Index of the range in the list.
@@ -133,7 +133,7 @@ pub struct KeyRecord {
 }
 
 impl KeyRecord {
-    /// The key, with its ring position.
+    /// The database number and name of the key, as a [`KeyRef`].
     pub fn key(&self) -> KeyRef<'_> {
         KeyRef::new(self.db, &self.key)
     }
@@ -164,7 +164,7 @@ pub enum RepairWork {
     /// Read the records of these keys, up to a byte limit.
     Fetch(Vec<KeyRequest>),
     /// Merge these records into the local store, and report the keys for which this node has rows that the
-    /// given record lacks.
+    /// sender lacks.
     Merge(Vec<KeyRecord>),
     /// Mark these slots for repair. In each slot, at least one replica has missed rows. The timestamp that
     /// accompanies the slot is an upper bound on the timestamps of those rows.
@@ -224,7 +224,7 @@ impl RepairWork {
         }
     }
 
-    /// Whether `is_allowed` accepts every slot that the step touches.
+    /// Whether `is_allowed` returns true for every range of slots that the step touches.
     pub(super) fn is_within_slots(&self, is_allowed: impl Fn(SlotRun) -> bool) -> bool {
         let is_within = |range: PrefixRange| SlotRun::overlapping(range).is_some_and(&is_allowed);
         match self {
@@ -277,8 +277,8 @@ fn list_keys(store: &Store, ranges: &[PrefixRange]) -> Result<WorkOutput, Storag
         remaining = remaining.saturating_sub(page.states.len());
         let mut list: Vec<KeyEntry> = page.states.iter().map(KeyEntry::of).collect();
         list.sort_unstable_by_key(|entry| entry.hash);
-        // The list exceeds this limit only if a client has deliberately given many keys the same prefix. The
-        // keys with the highest hashes are then left out, and so are not compared.
+        // The list is truncated only if a client has deliberately given many keys the same prefix. The keys
+        // with the highest hashes are then left out, and so are not compared.
         list.truncate(KEYS_ACCEPTED_MAX - LISTED_KEYS_MAX);
         lists.push(list);
         if let Some(prefix) = page.next {

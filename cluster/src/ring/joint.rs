@@ -1,4 +1,5 @@
-//! The joint ring used during a ring transition, which contains both the old and the new owners.
+//! The joint ring, which is used during a ring transition. Its preference lists contain both the old and the
+//! new owners of each slot.
 
 use std::collections::{BTreeMap, BTreeSet};
 

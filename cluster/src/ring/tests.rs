@@ -33,25 +33,26 @@ fn imbalance(ring: &Ring) -> f64 {
     f64::from(max_slots) * ring.members().len() as f64 / f64::from(SLOTS)
 }
 
+/// The mean [`imbalance`] of several rings of the given size, each with different node IDs.
 fn mean_imbalance(nodes: u64) -> f64 {
     const SEEDS: u64 = 16;
     (0..SEEDS).map(|seed| imbalance(&Ring::build(&members(seed, nodes), 3))).sum::<f64>() / SEEDS as f64
 }
 
 #[test]
-fn primary_load_is_balanced_within_the_design_bounds() {
+fn no_member_is_primary_for_many_more_slots_than_the_average() {
     // For comparison: when the ring was designed, a separate model of the placement algorithm predicted an
     // imbalance of 1.09, 1.16 and 1.25 at 6, 12 and 30 nodes (the mean over 8 seeds). Averaged over 64 seeds,
     // the real ring has an imbalance of 1.077, 1.109, 1.135, 1.170 and 1.194 at 3, 6, 12, 30 and 50 nodes.
     for (nodes, bound) in [(3, 1.10), (6, 1.16), (12, 1.18), (30, 1.22), (50, 1.25)] {
         let mean = mean_imbalance(nodes);
-        println!("{nodes} nodes: max/mean primary load {mean:.3}");
+        println!("{nodes} nodes: the busiest is primary for {mean:.3} times the average number of slots");
         assert!(mean < bound, "{nodes} nodes: {mean}");
     }
 }
 
 #[test]
-fn every_member_is_primary_for_a_slot_in_clusters_of_up_to_a_thousand_nodes() {
+fn every_member_is_primary_for_at_least_one_slot_in_clusters_of_up_to_a_thousand_nodes() {
     for nodes in [1, 2, 3, 6, 12, 50, 300, 1_000] {
         let ring = Ring::build(&members(1, nodes), 3);
         let primaries: BTreeSet<NodeId> =

@@ -42,7 +42,7 @@ pub enum Overflow {
     Fail,
 }
 
-/// One subcommand of BITFIELD, also called a *step*.
+/// One `GET`, `SET` or `INCRBY` subcommand of BITFIELD.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BitStep {
     pub field: BitField,
@@ -52,7 +52,7 @@ pub struct BitStep {
     pub operand: i64,
 }
 
-/// The encoded size of a [`BitStep`] in an [`Rmw::BitField`](super::Rmw::BitField).
+/// The encoded size of a [`BitSubcommand`] in an [`Rmw::BitField`](super::Rmw::BitField).
 const STEP_BYTES: usize = 20;
 
 impl BitField {
@@ -67,8 +67,8 @@ impl BitField {
         BitField { offset: self.offset % 8, ..self }.get(&string.get(first..end))
     }
 
-    /// The field's *window*: the 16 bytes of `string` that start at the field's first byte. They always
-    /// contain the whole field, which spans at most nine bytes.
+    /// The field's *window*: the 16 bytes of `string` that start at the field's first byte. The window always
+    /// contains the whole field, which spans at most nine bytes.
     fn window(self, string: &[u8]) -> i128 {
         let mut window = [0; 16];
         let from = usize::try_from(self.offset / 8).ok().and_then(|at| string.get(at..)).unwrap_or_default();
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn setting_a_negative_number_matches_redis() {
+    fn setting_a_field_to_a_negative_number_behaves_as_in_redis() {
         let set = |is_signed, overflow| {
             let mut string = vec![0];
             step(field(is_signed, 8, 0), BitAction::Set, overflow, -2).run(&mut string).map(|_| string[0])

@@ -10,10 +10,10 @@
 //! Integers are little-endian. The base is the version of the register that the siblings build on. The key
 //! tag is a hash of the key and its database. The checksum is a hash of the cluster ID and of all other
 //! fields of the token. A token that is truncated, corrupt or from another cluster therefore fails the
-//! checksum, whereas a token for another key is rejected with a separate error, because of its key tag. The
-//! checksum is not a signature: a client that knows the cluster ID can forge a valid token. That gains the
-//! client nothing, because a forged token can only remove siblings, and the client could just as well delete
-//! the key.
+//! checksum test. A token for another key passes that test but has the wrong key tag, so it is rejected with
+//! a different error. The checksum is not a signature: a client that knows the cluster ID can forge a valid
+//! token. That gains the client nothing, because a forged token can only remove siblings, and the client
+//! could just as well delete the key.
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -30,7 +30,7 @@ pub const TOKEN_BYTES_MAX: usize = 24 * 1024;
 /// The writes to a key that a client has seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CausalContext {
-    /// The base of the siblings that the client has seen: the version of the register that they build on.
+    /// The version of the register row on which the siblings that the client has seen are based.
     pub base: Version,
     /// The writes that the client has seen.
     pub seen: VersionVector,
@@ -67,7 +67,8 @@ impl CausalContext {
         self.base.hlc.max(Hlc(self.seen.newest()))
     }
 
-    /// Appends the encoding to `out`, without the token header, which binds a context to a key.
+    /// Appends the encoded context to `out`. Unlike a token, this encoding has no header, so it is not tied
+    /// to a key or a cluster.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.base.hlc.0.to_le_bytes());
         out.extend_from_slice(&self.base.node.to_le_bytes());

@@ -5,8 +5,8 @@ use gyre_storage::{Cell, Record, StringEncoding, UnixMillis, ValueView, parse_in
 use super::{LiveValue, NewBody, NewRow, RmwEffect, RmwError, RmwReply};
 use gyre_collections::extended::Extended;
 
-/// Adds `deltas` in order to the actor's counter cell. Returns one reply per delta, and one row that combines
-/// all deltas that could be added.
+/// Adds each of `deltas` in turn to the actor's counter cell. Returns one reply per delta, and one row that
+/// combines all deltas that could be added.
 ///
 /// A counter cell cannot be based on an expired register, so incrementing an expired key writes a new
 /// register, like SET. Incrementing a key with siblings also writes a new register, which holds the newest

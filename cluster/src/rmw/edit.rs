@@ -20,9 +20,9 @@ const UNCHUNKED_BYTES_MAX: usize = 64 << 10;
 /// Edits the string value of a key in place.
 pub(super) struct StringEditor<'a> {
     record: &'a Record,
-    /// The key's value if it is a *plain* string, which is one without counter cells, siblings or additions
-    /// by PFADD. This is an empty string if the key does not exist, and `None` if the key has any other kind
-    /// of value.
+    /// The key's value if it is a *plain* string, that is, a string without counter cells, siblings or
+    /// HyperLogLog additions (PFADD). This field holds an empty string if the key does not exist, and `None`
+    /// if the key has any other kind of value.
     text: Option<ChunkedString<'a>>,
     /// The whole value, for an edit that rewrites it. `None` if the key does not exist, or if it holds a
     /// plain string that is long enough to be edited in chunks.
@@ -59,8 +59,8 @@ impl<'a> StringEditor<'a> {
         })
     }
 
-    /// Like [`StringEditor::edit`], but for several ranges, at a cost that does not depend on the gaps
-    /// between them. `write` receives a buffer that contains the bytes of all ranges, and a function that
+    /// Like [`StringEditor::edit`], but for several ranges. In a long string, the chunks between the ranges
+    /// are not read. `write` receives a buffer that contains the bytes of all ranges, and a function that
     /// converts an offset in the string to an index in that buffer. The bytes of each range are contiguous in
     /// the buffer.
     pub(super) fn edit_ranges<R>(
@@ -131,8 +131,8 @@ impl<'a> StringEditor<'a> {
             // The string is still stored in the register, so copy the parts that this edit has not changed
             // into chunks, and mark the register's value as obsolete (`ElementId::REWRITTEN`). The copied
             // chunks get a version just above the register's, rather than the version of this edit. If
-            // another node edits one of those chunks concurrently, its edit therefore supersedes the copy and
-            // is not lost.
+            // another node edits one of those chunks concurrently, that node's edit therefore supersedes the
+            // copy and is not lost.
             let changed_ids = patch.ids();
             let Version { hlc, node } = self.record.base();
             patch.set_version(Version { hlc, node: node.saturating_add(1) });
@@ -323,6 +323,7 @@ mod tests {
                     }
                     Step::Wait(ms) => {
                         now.0 += ms;
+                        // This RMW is only a placeholder, and is not applied.
                         Rmw::Persist
                     }
                 };
@@ -354,7 +355,7 @@ mod tests {
         assert_eq!(
             record_after(&record, &Rmw::SetBit { offset: 9, bit: true }, 4).1,
             0,
-            "the bit is already set"
+            "no row is written if the bit is already set"
         );
         let (far, bytes) = record_after(&record, &Rmw::SetBit { offset: 1 << 32, bit: true }, 4);
         assert!((1..2 * CHUNK_BYTES).contains(&bytes) && visible(&far).len() == (1 << 29) + 1, "{bytes}");
@@ -379,7 +380,8 @@ mod tests {
                 (Some(UnixMillis(2_000)), false)
             );
         }
-        // One side of the partition appends to the chunked string while the other side overwrites it.
+        // One side of the partition appends to the chunked string while the other side replaces it with SET.
+        // The append is newer, so the chunk that it wrote replaces the corresponding part of the new value.
         let (appended, _) = record_after(&chunked, &rmws[1], 4);
         let merged = chunked.merge(&string(&[2; LENGTH], 3)).merge(&appended);
         let expected =
@@ -387,7 +389,8 @@ mod tests {
         assert!(visible(&merged) == expected.concat());
         let (merged, _) = record_after(&merged, &Rmw::Append { value: b"!", bytes_max: u64::MAX }, 5);
         assert!(visible(&merged) == [&expected.concat()[..], b"!"].concat());
-        // One side appends to the chunked string while the other side deletes it.
+        // One side appends to the chunked string while the other side deletes it. Only the chunk that the
+        // append wrote survives, and the chunks before it read as zeros.
         let deleted = Record::from_register(Version { hlc: Hlc(3), node: 1 }, None, None);
         let remaining = visible(&chunked.merge(&deleted).merge(&appended));
         assert!(remaining.ends_with(b"other") && remaining[..CHUNK_BYTES].iter().all(|byte| *byte == 0));

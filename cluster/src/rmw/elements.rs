@@ -51,7 +51,7 @@ impl<'a> Commands<'a> {
     }
 
     /// The name and arguments of the next command. If the remaining bytes are malformed, returns an empty
-    /// command, which the caller rejects as unknown, and then `None`.
+    /// command, which the caller rejects as unknown. All later calls then return `None`.
     fn next(&mut self) -> Option<&[&'a [u8]]> {
         if self.rest.is_empty() {
             return None;
@@ -143,6 +143,7 @@ pub(super) fn row_from_write_set(record: &Record, write_set: KeyWriteSet, now: U
     }
     let mut patch = write_set.into_patch();
     if patch.is_empty() {
+        // Nothing has expired at time 0, so `is_live` at that time tells whether the key had a value.
         let had_value = |elements: &Elements| elements.has_string() || record.is_live(UnixMillis(0));
         let has_expired_elements = record.elements().is_some_and(had_value) && !record.is_live(now);
         return has_expired_elements.then(NewRow::tombstone);
@@ -153,8 +154,9 @@ pub(super) fn row_from_write_set(record: &Record, write_set: KeyWriteSet, now: U
     Some(row_from_patch(patch))
 }
 
-/// Extends `patch` to delete the expired contents of `record` and to clear the record's expiry. The elements
-/// that `patch` adds then form a new value, to which the old expiry does not apply.
+/// Extends `patch` to delete the old contents of `record` and to clear the record's expiry. This is needed if
+/// the key has ceased to exist without a tombstone, usually because it has expired. The elements that `patch`
+/// adds then form a new value, to which the old expiry does not apply.
 pub(super) fn clear_expired(patch: &mut Patch, record: &Record) {
     let changed_ids = patch.ids();
     let old = record.elements().into_iter().flat_map(Elements::ids);
@@ -175,8 +177,8 @@ pub(super) fn row_from_patch(patch: Patch) -> NewRow {
 }
 
 /// Computes the effect of `rmw` on a key that is a collection at `now`. Also handles EXPIRE and PERSIST on a
-/// string longer than [`expiry::REWRITTEN_BYTES_MAX`], because the expiry of such a string is written in a
-/// separate row, like the expiry of a collection.
+/// string longer than [`expiry::EXPIRY_REWRITE_BYTES_MAX`], because the expiry of such a string is written in
+/// a separate row, like the expiry of a collection.
 pub(super) fn apply(rmw: &Rmw<'_>, record: &Record, now: UnixMillis) -> Result<RmwEffect, RmwError> {
     let current = record.expiry(now);
     let is_unchanged_since = |version| record.newest_version() <= version;
@@ -319,8 +321,9 @@ mod tests {
         }
     }
 
-    /// The key's expected value and expiry after `step` runs at `now` on the value and expiry `old`. Returns
-    /// `Some(None)` if the key does not exist afterward, and `None` if the step must fail.
+    /// The key's expected value and expiry after `step` runs at `now`. `old` is the key's value and expiry
+    /// before the step. Returns `Some(None)` if the key does not exist afterward, and `None` if the step must
+    /// fail.
     fn expected(
         old: Option<(Value, Option<u64>)>,
         step: Step,
@@ -379,7 +382,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(5_000))]
 
         #[test]
-        fn commands_of_all_types_agree_with_a_model(steps in steps()) {
+        fn commands_on_strings_sets_and_lists_agree_with_a_model(steps in steps()) {
             let (mut record, mut model, mut now) = (Record::ABSENT, None, 1_000);
             for (number, step) in steps.into_iter().enumerate() {
                 let version = Version { hlc: Hlc(number as u64 + 1), node: 1 };
@@ -415,7 +418,7 @@ mod tests {
         ) {
             let (mut records, mut now) = ([Record::ABSENT, Record::ABSENT], UnixMillis(1_000));
             for (number, step) in (0..).zip(steps) {
-                // Bit `number` of `sides` selects which of the two replicas runs this step.
+                // Bit `step_index` of `replica_choices` selects which of the two replicas runs this step.
                 let side = sides >> number & 1;
                 let (version, record) = (Version { hlc: Hlc(number + 1), node: side + 1 }, &mut records[usize::from(side == 1)]);
                 let dot = Dot { event: version.hlc.0, actor: version.node };
@@ -426,7 +429,8 @@ mod tests {
                 let both = records[0].merge(&records[1]);
                 let kind = both.view(now).and_then(|view| if let ValueView::Elements(kind) = view { Some(kind) } else { None });
                 prop_assert_eq!((both.is_live(now), both.kind(now)), (both.view(now).is_some(), kind));
-                // After one step in four, on average, the replicas exchange their rows.
+                // The replicas exchange their rows after a step if its bit is set in both `merge_masks`,
+                // which is the case for a quarter of the steps on average.
                 if (merges[0] & merges[1]) >> number & 1 == 1 {
                     records = [both.clone(), both];
                 }

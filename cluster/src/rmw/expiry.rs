@@ -4,9 +4,8 @@ use gyre_storage::UnixMillis;
 
 use super::{ExpireCondition, ExpiryChange, LiveValue, NewRow, RmwEffect, RmwReply, elements};
 
-/// The maximum length of a string that is rewritten when only its expiry changes. Such a string is written
-/// again, in a register row with the new expiry. For a longer string, only the expiry is written, in a row of
-/// its own.
+/// When only the expiry of a string changes, a string of up to this length is written again, in a register
+/// row with the new expiry. For a longer string, only the expiry is written, in a row of its own.
 pub(super) const REWRITTEN_BYTES_MAX: usize = 1 << 10;
 
 pub(super) fn expire(
@@ -21,8 +20,8 @@ pub(super) fn expire(
     RmwEffect::write(row_with_expiry(live, Some(at), now), RmwReply::Integer(1))
 }
 
-/// The row that sets the expiry of `live` to `at`. For a string longer than [`REWRITTEN_BYTES_MAX`], the row
-/// holds only the expiry, unless the key has siblings.
+/// The row that sets the expiry of `live_value` to `at`. For a string longer than
+/// [`EXPIRY_REWRITE_BYTES_MAX`], the row holds only the expiry, unless the key has siblings.
 ///
 /// A HyperLogLog in the dense encoding, which Gyre's PFADD produces, is longer than that limit, so its value
 /// is not written again either. This matters because writing the value again would discard the items that
@@ -35,7 +34,7 @@ fn row_with_expiry(live: LiveValue<'_>, at: Option<UnixMillis>, now: UnixMillis)
     }
 }
 
-/// Whether `condition` allows changing the expiry from `current` to `at`.
+/// Whether `condition` allows changing the expiry from `current_expiry` to `at`.
 pub(super) fn is_satisfied(condition: ExpireCondition, current: Option<UnixMillis>, at: UnixMillis) -> bool {
     match (condition, current) {
         (ExpireCondition::Always, _)

@@ -27,11 +27,10 @@ pub fn check_string(key: &[u8]) -> Result<(), RmwError> {
     if key.len() > KEY_BYTES_MAX { Err(RmwError::KeyTooLong) } else { Ok(()) }
 }
 
-/// Checks that one write may store a collection at `key`. `elements` is the number of elements in the
-/// collection.
+/// Checks that one write may store a collection of `element_count` elements at `key`.
 ///
 /// # Errors
-/// [`RmwError::KeyTooLong`] or [`RmwError::KeyRepeatedTooOften`].
+/// [`RmwError::KeyTooLong`] or [`RmwError::KeyNameCopiesTooLarge`].
 pub fn check_collection(key: &[u8], elements: usize) -> Result<(), RmwError> {
     if key.len() > COLLECTION_KEY_BYTES_MAX {
         return Err(RmwError::KeyTooLong);
@@ -48,8 +47,8 @@ pub(crate) fn check_repeated_name_bytes(bytes: usize) -> Result<(), RmwError> {
 /// Checks that `row` may be written to `key`, and returns its [`repeated_name_bytes`].
 pub(crate) fn check_row(key: KeyRef<'_>, row: &NewRow) -> Result<usize, RmwError> {
     let (name, row) = (key.key, row.to_row(key, Version::ZERO));
-    // `repeated_name_bytes` is 0 for a short name, and such a name is within all limits. A deletion is always
-    // allowed.
+    // `repeated_name_bytes` is 0 if the name is so short that its copies are negligible. Such a name is
+    // within all limits. A deletion is always allowed.
     if repeated_name_bytes(name, 1) == 0 || row.body == Body::Tombstone {
         return Ok(0);
     }

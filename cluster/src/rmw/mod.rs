@@ -85,8 +85,8 @@ pub enum ExpireCondition {
     Nx,
     /// Only if the key has an expiry.
     Xx,
-    /// Only if the new expiry is later. A key without an expiry counts as expiring infinitely late, so it
-    /// never meets this condition, and `XX GT` means the same as `GT`.
+    /// Only if the new expiry is later than the current one. A key without an expiry counts as expiring
+    /// infinitely late, so it never meets this condition, and `XX GT` means the same as `GT`.
     Gt,
     /// Only if the new expiry is earlier. A key without an expiry always meets this condition.
     Lt,
@@ -144,7 +144,7 @@ pub enum Rmw<'a> {
     },
     /// BITFIELD with at least one write. Replies with an array of one value per subcommand.
     BitField {
-        /// The subcommands, each encoded as a [`BitStep`](bitfield::BitStep), concatenated.
+        /// The subcommands, each encoded as a [`BitSubcommand`](bitfield::BitSubcommand), concatenated.
         steps: &'a [u8],
     },
     /// INCR, DECR, INCRBY and DECRBY: replies with the new value.
@@ -216,7 +216,7 @@ impl Rmw<'_> {
         )
     }
 
-    /// The IDs of the elements that the RMW reads if the key is a collection; `None` if it needs them all.
+    /// The IDs of the elements that the RMW reads from a collection; `None` if it needs all elements.
     pub fn element_ids(&self) -> Option<Vec<ElementId>> {
         match self {
             Rmw::Collection { commands } => elements::element_ids(commands),
@@ -273,14 +273,14 @@ pub enum RmwReply {
     Integer(i64),
     /// A string value.
     Bytes(Vec<u8>),
-    /// The reply or the error of each command on a collection.
+    /// The reply or error of each command on a collection. For BITFIELD, this holds a single array reply.
     Replies(Vec<Result<CollectionReply, CollectionError>>),
 }
 
 /// The reason why a read-modify-write was rejected. Displays as the error reply that the client receives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RmwError {
-    /// The value, or the register that the counter is based on, is not a 64-bit integer.
+    /// The key's value is not a 64-bit integer. For a counter, this refers to the value in its register.
     #[error("ERR value is not an integer or out of range")]
     NotAnInteger,
     /// The sum overflows 64 bits.
@@ -304,7 +304,7 @@ pub enum RmwError {
     /// The causal context cannot be decoded.
     #[error("BADCONTEXT the context is corrupt, truncated or forged, or belongs to another cluster")]
     BadContext,
-    /// The context contains a timestamp that is more than `max-clock-drift` ahead of the primary's clock.
+    /// The causal context has a timestamp that is more than `max-clock-drift` ahead of the primary's clock.
     #[error(
         "BADCONTEXT the context is further ahead of the clock of the key's primary than max-clock-drift allows"
     )]
@@ -348,6 +348,7 @@ pub enum NewBody {
     Siblings {
         /// The version of the register that the sibling set is based on.
         base: Version,
+        /// The encoded sibling set.
         set: Vec<u8>,
     },
 }
@@ -406,8 +407,8 @@ pub struct RmwEffect {
 pub enum SiblingAlert {
     /// The key has at least [`SIBLINGS_WARN_THRESHOLD`] siblings.
     Many { siblings: usize },
-    /// The number of siblings reached [`SIBLINGS_MAX`], or their total size exceeded [`SIBLINGS_BYTES_MAX`],
-    /// so only the newest sibling was kept.
+    /// The number of siblings reached [`SIBLINGS_MAX`], or their total size exceeded
+    /// [`SIBLINGS_TOTAL_BYTES_MAX`], so only the newest sibling was kept.
     OnlyNewestKept {
         /// The number of siblings dropped.
         dropped: usize,
@@ -573,7 +574,7 @@ impl<'a> LiveValue<'a> {
         self.encoding == Some(StringEncoding::Raw) || self.value.len() > EMBSTR_BYTES_MAX
     }
 
-    /// A register row that holds `value`. It keeps the expiry of `live`, if the key exists.
+    /// A register row that holds `value`. The row keeps the expiry of `live_value`, if the key exists.
     fn with_value(
         live: Option<&LiveValue<'_>>,
         value: Vec<u8>,

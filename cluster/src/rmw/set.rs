@@ -4,8 +4,8 @@ use gyre_storage::{StringEncoding, UnixMillis};
 
 use super::{ExpiryChange, LiveValue, NewRow, RmwEffect, RmwReply, SetCondition};
 
-/// Runs SET. `live` is the key's current value, if it has one. If `get` is set, the reply is the old value
-/// whether or not `condition` holds, as in Redis 7.
+/// Runs SET. `live_value` is the key's current value, if it has one. If `get` (the GET option) is true, the
+/// reply is the old value whether or not `condition` holds, as in Redis 7.
 pub(super) fn set(
     live: Option<&LiveValue<'_>>,
     now: UnixMillis,

@@ -3,8 +3,9 @@
 //!
 //! The actor merges the siblings from all replicas that it has read, and drops the siblings that the context
 //! *covers*, that is, those that the client had seen. The actor then adds the new value under a new *dot*
-//! (the write's ID in the dotted version vector), and writes the result to its own cell. That row supersedes
-//! the actor's earlier rows, so the `record` that the caller passes in must contain the newest of those rows.
+//! (the write's ID in the dotted version vector), and writes the result to its own cell. The new row
+//! supersedes the actor's earlier rows. The `record` that the caller passes in must therefore contain the
+//! newest of those rows, or the siblings in that row would be lost.
 
 use gyre_storage::siblings::{Dot, PLAIN, Sibling, SiblingSet};
 use gyre_storage::{Cell, Hlc, Record, UnixMillis, Version};
@@ -18,7 +19,8 @@ pub const SIBLINGS_WARN_THRESHOLD: usize = 25;
 pub const SIBLINGS_MAX: usize = 100;
 /// Maximum length of a VC.SET value. It is limited because all siblings of a key are written in one row.
 pub const SIBLING_BYTES_MAX: usize = 8 << 20;
-/// If a write would make the total size of a key's siblings exceed this, only the newest sibling is kept.
+/// If a write would make the total size of a key's siblings exceed this many bytes, only the newest sibling
+/// is kept.
 pub const SIBLINGS_BYTES_MAX: usize = 32 << 20;
 /// Once more than this many actors have written a key, the actors that no longer have a sibling are pruned
 /// from the key's version vector. The sibling set gets a new base at the same time, which supersedes the old
@@ -60,7 +62,8 @@ pub(super) fn delete(
     let deleted_count =
         record.siblings(now).iter().filter(|sibling| is_same_base && seen.covers(sibling.dot)).count();
     let reply = RmwReply::Integer(i64::try_from(deleted_count).unwrap_or(i64::MAX));
-    // A sibling that has just expired on this node's clock may still be live on another's.
+    // A sibling that has just expired on this node's clock may still be live on another node's clock, so
+    // expired siblings count here too.
     let covers_stored = record.sibling_state().set.siblings().iter().any(|sibling| seen.covers(sibling.dot));
     if deleted_count == 0 && !covers_stored && merge.set.seen().descends_from(seen) {
         return Ok(RmwEffect::reply_only(reply));

@@ -28,7 +28,7 @@ fn expired() -> Record {
     string(b"7", Some(NOW))
 }
 
-/// A counter with the value 17: a register that holds 10, plus the sums of two actors.
+/// A counter with the value 17: a register that holds 10, plus two counter cells that hold 3 and 4.
 fn counter(expiry: Option<UnixMillis>) -> Record {
     let base = string(b"10", expiry);
     [(ACTOR, 3), (9, 4)].into_iter().fold(base, |record, (actor, sum)| {
@@ -108,7 +108,7 @@ fn set_xx_writes_only_live_keys() {
 }
 
 #[test]
-fn set_get_returns_the_old_value_whether_or_not_it_writes() {
+fn set_with_the_get_option_returns_the_old_value_whether_or_not_it_writes() {
     let get = |condition| set(condition, ExpiryChange::Clear, true);
     let (record, reply) = record_after(get(SetCondition::Always), &string(b"old", Some(SOON)));
     assert_eq!((visible(&record), reply), (live(b"new", None), bytes(b"old")));
@@ -169,7 +169,7 @@ fn append_concatenates_and_keeps_the_expiry() {
 }
 
 #[test]
-fn setrange_overwrites_and_pads() {
+fn setrange_overwrites_bytes_and_pads_the_string_with_zeros() {
     let (record, reply) = record_after(set_range(6, b"Redis"), &string(b"Hello World", Some(SOON)));
     assert_eq!((visible(&record), reply), (live(b"Hello Redis", Some(SOON)), RmwReply::Integer(11)));
     let (record, reply) = record_after(set_range(2, b"x"), &Record::ABSENT);
@@ -439,7 +439,7 @@ fn build_rmw(kind: u8, value: &[u8], number: i64, expiry: ExpiryChange, get: boo
 
 proptest! {
     #[test]
-    fn rmws_round_trip(
+    fn encoded_rmws_round_trip(
         kind in any::<u8>(), value in any_value(), number in any::<i64>(), expiry in any_expiry(), get in any::<bool>(),
     ) {
         let rmw = build_rmw(kind, &value, number, expiry, get);
@@ -449,7 +449,7 @@ proptest! {
     }
 
     #[test]
-    fn replies_round_trip(value in any_value(), number in any::<i64>()) {
+    fn encoded_replies_round_trip(value in any_value(), number in any::<i64>()) {
         for reply in [RmwReply::Done, RmwReply::Nil, RmwReply::Integer(number), RmwReply::Bytes(value)] {
             let mut wire = Vec::new();
             reply.encode(&mut wire);
@@ -543,7 +543,7 @@ fn model_after(old: ModelValue, rmw: &Rmw<'_>, reply: &RmwReply) -> ModelValue {
             Some(((start + delta).to_string().into_bytes(), old_expiry))
         }
         Rmw::AddFloat { .. } => {
-            let RmwReply::Bytes(sum) = reply else { panic!("a float sum is text") };
+            let RmwReply::Bytes(sum) = reply else { panic!("INCRBYFLOAT must reply with text") };
             Some((sum.clone(), old_expiry))
         }
         Rmw::Delete => None,

@@ -42,7 +42,8 @@ pub struct GcStatus {
     /// The lowest [`GcWatermark::hidden`] among this node's slots; [`Hlc::ZERO`] if any slot has no watermark
     /// yet.
     pub oldest_watermark: Hlc,
-    /// Replicas without a recent progress report. The watermarks of their slots cannot advance.
+    /// Replicas from which this node has not received a recent report of their GC progress. The watermarks of
+    /// their slots cannot advance.
     pub unresponsive: Vec<NodeId>,
     /// Members that hold data (rows or hints) on behalf of other nodes, if that data is older than the grace
     /// period or its age is unknown. No watermark can advance beyond the timestamps of that data.

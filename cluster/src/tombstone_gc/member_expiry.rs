@@ -16,11 +16,12 @@
 //!   a veto to any node that has seen the member recently.
 //! - The voters are a majority of all members, so only one side of a network partition can expire a member.
 //! - In each of the member's slots, no other replica is expired, and all other replicas have complete data. A
-//!   node's data counts as complete once the node has gossiped a [retention floor](super::retention) (the
-//!   timestamp of the oldest data that it holds for other nodes) since its last start. This works because a
-//!   node that has rejoined with an empty store gossips a floor only after anti-entropy has compared each of
-//!   its slots with all other replicas. A slot thus loses at most one replica at a time, as with a disk
-//!   failure, and is fully replicated again before it can lose another.
+//!   node's data counts as complete if, since its last start, the node has gossiped a
+//!   [retention floor](super::retention), which is the timestamp of the oldest data that it holds for other
+//!   nodes. A floor is evidence of complete data because a node that has rejoined with an empty store gossips
+//!   one only after anti-entropy has compared each of its slots with all other replicas. A slot thus loses at
+//!   most one replica at a time, as with a disk failure, and is fully replicated again before it can lose
+//!   another.
 //! - Each of the member's slots has another replica.
 //!
 //! This is a pure core: the shell reports which members are up, persists the downtimes, and performs the
@@ -64,7 +65,7 @@ pub struct ObservedMember {
     pub is_up: bool,
     /// The member's latest incarnation in the topology.
     pub incarnation: u64,
-    /// Whether the member has published a retention floor, which implies that its data is complete.
+    /// Whether the member has gossiped a retention floor, which implies that its data is complete.
     pub has_complete_data: bool,
     /// The votes that the member has cast to expire other members.
     pub votes: Vec<ExpiryVote>,
@@ -115,9 +116,9 @@ impl DowntimeTracker {
         self.downtimes.get(&member).map(|downtime| downtime.duration)
     }
 
-    /// Advances to `now`. `observed` covers all other members of `ring`, `expired_members` holds the members
-    /// that have already expired, and `has_complete_data` says whether this node's data is complete (see
-    /// [`ObservedMember::has_complete_data`]).
+    /// Advances to `now`. `observed` has an entry for each of the other members of `ring`, `expired_members`
+    /// holds the members that have already expired, and `has_complete_data` says whether this node's data is
+    /// complete (see [`ObservedMember::has_complete_data`]).
     pub fn step(
         &mut self,
         now: MonoMicros,

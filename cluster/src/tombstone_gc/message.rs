@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! report number u64 | part index u16 | is last part u8
-//! | count u16 × { first slot, last slot: u16 | verified, hidden, settled: u64 }
+//! | count u16 × { first slot, last slot: u16 | verified time, hidden, settled: u64 }
 //! ```
 //! Integers are little-endian. A complete report consists of all parts with the same report number, in order.
 //! Slots are in ascending order.
@@ -15,9 +15,9 @@ use crate::wire::{Malformed, Reader, put_count};
 /// Maximum number of slot ranges per message, which keeps a message under 32 KiB.
 const RANGES_PER_MESSAGE_MAX: usize = 1_024;
 
-/// A replica's GC progress in one slot. Unless the replica loses data, its actual values only increase, so a
-/// reported value remains a valid lower bound as time passes. The [parent module](super) explains the
-/// watermarks.
+/// A replica's GC progress in one slot. Unless the replica loses data, these three timestamps never decrease,
+/// so a reported timestamp remains a valid lower bound on the replica's current progress. The [parent
+/// module](super) explains the watermarks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SlotReport {
     /// The time up to which anti-entropy has verified the replica's copy of the slot against every other
@@ -25,9 +25,10 @@ pub struct SlotReport {
     pub verified: Hlc,
     /// The watermark up to which the replica hides dead (deleted or expired) keys.
     pub hidden: Hlc,
-    /// The watermark for which the replica has *settled*: after all replicas had hidden the keys that are
-    /// dead at this watermark, this replica completed another anti-entropy session with each of the other
-    /// replicas. It therefore has every increment that was based on the old register of one of those keys.
+    /// The watermark for which the replica has *settled*. This means that all replicas hide the keys that are
+    /// dead at this watermark, and that this replica has since completed another anti-entropy session with
+    /// each of the other replicas. It has therefore received every counter increment that was written on top
+    /// of the tombstone or expired value of one of those keys.
     pub settled: Hlc,
 }
 
@@ -64,7 +65,7 @@ pub struct GcMessage {
 }
 
 impl GcMessage {
-    /// Splits `reports` into messages.
+    /// Splits the report that consists of `ranges` into messages.
     pub(super) fn split(report_number: u64, reports: &[RangeReport]) -> impl Iterator<Item = GcMessage> + '_ {
         let parts = reports.len().div_ceil(RANGES_PER_MESSAGE_MAX);
         reports.chunks(RANGES_PER_MESSAGE_MAX).enumerate().map(move |(part, reports)| GcMessage {

@@ -3,8 +3,8 @@
 //! If a tombstone is removed too early, the deleted data can return from a replica that never received the
 //! tombstone, from a hint holder, or from an orphaned row (Cassandra calls such data "zombies"). It is
 //! therefore not enough that a tombstone is old. The replicas of a slot agree on a *GC watermark*, a
-//! timestamp such that no older write is still in flight. The replicas remove only keys that are *dead* at
-//! the watermark, which means that the keys had been deleted or had expired by then.
+//! timestamp such that every older write has reached all replicas. The replicas remove only keys that are
+//! *dead* at the watermark, which means that the keys had been deleted or had expired by then.
 //!
 //! Replicas learn of a new watermark at different times, so each new watermark goes through three phases. A
 //! slot stores the latest watermark that has reached each phase, in the fields `hidden`, `counted` and
@@ -12,19 +12,20 @@
 //!
 //! 1. **Hidden.** A replica hides the keys that are dead at the watermark: reads report them as absent, and
 //!    Merkle trees omit them. The watermark must be at least the grace period (`tombstone-grace`) in the
-//!    past. It must also be older than the *verified time*, up to which anti-entropy has verified all
-//!    replicas of the slot against each other ([`VerifiedTimes`]), and older than any data that a member
-//!    holds for other nodes, with or without a hint ([`retention`]). Replicas report their verified times,
-//!    and each member gossips its *retention floor*, which is the timestamp of the oldest data that it holds
-//!    for other nodes. A member that is down reports nothing new, so it blocks the watermark until it has
-//!    been down for longer than the grace period and expires ([`member_expiry`]).
+//!    past. It must also be older than every replica's *verified time*, and older than every member's
+//!    *retention floor*. A verified time is the time up to which anti-entropy has verified a replica's copy
+//!    of the slot against all other replicas ([`VerifiedTimes`]). A retention floor is the timestamp of the
+//!    oldest data that a member holds for other nodes, with or without a hint ([`retention`]). Replicas
+//!    report their verified times to each other, and members gossip their retention floors. A member that is
+//!    down reports nothing new, so the watermark cannot advance until that member returns, or has been down
+//!    for longer than the grace period and expires ([`member_expiry`]).
 //! 2. **Counted.** All replicas have reported that they hide those keys. From now on, incrementing such a key
 //!    starts a new counter at zero, as if the key had never existed. (The phase is named after this change to
 //!    counters.)
 //! 3. **Purged.** Every replica has reported that it has *settled*: since phase 2, it has completed another
-//!    anti-entropy session with each of the other replicas. Before phase 2, an increment could still build on
-//!    the register of a dead key. All such increments have now reached every replica, so the rows of the dead
-//!    keys can be removed from disk.
+//!    anti-entropy session with each of the other replicas. Before phase 2, a counter increment could still
+//!    be written on top of the tombstone or expired value of a dead key. All such increments have now reached
+//!    every replica, so the rows of the dead keys can be removed from disk.
 //!
 //! A replica does not advance `hidden` in a slot until it has removed the rows that are dead at `counted`.
 //! Otherwise a counter could be lost. Suppose that an increment of a dead key starts a new counter while the
@@ -34,9 +35,9 @@
 //! Unless a replica loses data, its progress only moves forward, so the times that it reports stay valid as
 //! lower bounds. The protocol therefore needs no synchronized rounds, leader or votes. Each replica raises
 //! its watermarks whenever the minimum over all reports rises, and also adopts a higher `hidden` watermark
-//! that another replica reports. Every advance forces the slot's Merkle tree to be rehashed. To make that
-//! rare, a watermark advances by a third of the grace period at a time. All replicas of a slot advance to the
-//! same timestamps, but different groups of slots advance at different times.
+//! that another replica reports. Whenever `hidden` advances, the slot's Merkle tree must be rehashed. To make
+//! that rare, a watermark advances by a third of the grace period at a time. All replicas of a slot advance
+//! to the same timestamps, but different groups of slots advance at different times.
 //!
 //! [`TombstoneGc`] is a pure state machine. The shell calls [`step`](TombstoneGc::step) periodically (see
 //! [`next_step_delay`](TombstoneGc::next_step_delay)), passes in messages and results, and performs the
@@ -74,9 +75,10 @@ use crate::wire::Malformed;
 pub const GRACE_DEFAULT: Duration = Duration::from_secs(72 * 3600);
 /// Maximum interval between a replica's progress reports.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
-/// Delay before a failed step is retried.
+/// Delay before a failed storage operation (persisting watermarks or removing rows) is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
-/// Polling interval while a step is running.
+/// How often the shell calls [`TombstoneGc::step`] while a storage operation is running, or while there are
+/// no rows to remove.
 const RUNNING_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// This node's GC progress in one slot.
@@ -100,7 +102,7 @@ impl SlotState {
 }
 
 /// The state of one cycle of watermark checks. A *check* determines whether a slot's watermarks can advance.
-/// A cycle visits every slot once, in several steps.
+/// A cycle checks every slot once, and is spread over several calls of [`TombstoneGc::step`].
 #[derive(Debug, Default)]
 struct CheckCycle {
     /// The next slot to check.
@@ -126,21 +128,26 @@ pub struct TombstoneGc {
     /// The slots that may have dead rows to remove, each with the progress of the scan (the *pass*) that
     /// finds and removes those rows.
     pending_passes: BTreeMap<Slot, Pass>,
-    /// The slot at which the next removal step starts, so that the slots in `pending_passes` take turns.
+    /// The slot at which the next removal step starts, so that the slots in `pending_passes` are processed
+    /// round-robin.
     cursor: Slot,
     removal: Removal,
     /// Watermarks that are being persisted.
     raising_watermarks: Option<Vec<(Slot, GcWatermark)>>,
     check_cycle: CheckCycle,
+    /// When the next batch of slots is due to be checked.
     check_at: MonoMicros,
+    /// When the next progress report is due to be sent.
     report_at: MonoMicros,
+    /// The sequence number of the last report that this node has sent.
     report_number: u64,
     status: GcStatus,
 }
 
 impl TombstoneGc {
-    /// Creates the state machine of `node` with the stored watermarks that `watermarks` returns for each
-    /// slot. The first check is due at `now`. `clock` is the current time of the node's hybrid logical clock.
+    /// Creates the state machine of `node` with the persisted watermarks that `stored_watermark_of` returns
+    /// for each slot. The first check is due at `now`. `clock` is the current time of the node's hybrid
+    /// logical clock.
     pub fn new(
         node: NodeId,
         grace: Duration,
@@ -193,8 +200,9 @@ impl TombstoneGc {
         self.ring = ring;
     }
 
-    /// Sets the expired members, which GC ignores. Call this before passing to [`step`](TombstoneGc::step)
-    /// any retention floor that a node has published after learning that these members have expired.
+    /// Sets the expired members, which GC ignores. The order of calls matters: if a node has published a
+    /// retention floor after learning that these members have expired, call this method first, and only then
+    /// pass that floor to [`step`](TombstoneGc::step).
     pub fn set_expired_members(&mut self, expired_members: BTreeSet<NodeId>) {
         self.expired_members = expired_members;
     }
@@ -223,9 +231,10 @@ impl TombstoneGc {
         Ok(())
     }
 
-    /// Advances to `now`. `verified` holds this node's verified times, and `retention_floors` the members'
-    /// retention floors. While any member is expired, `retention_floors` must include only nodes that are
-    /// known to have learned of the expiry, and that therefore reject rows from the expired member.
+    /// Performs the work that is due at `now`. `verified_times` holds this node's verified times, and
+    /// `retention_floors` the members' retention floors. While any member is expired, the caller must include
+    /// a node in `retention_floors` only if that node is known to have learned of the expiry, and therefore
+    /// rejects rows from the expired member.
     pub fn step(
         &mut self,
         now: Now,

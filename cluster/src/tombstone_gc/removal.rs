@@ -13,7 +13,7 @@ use crate::time::MonoMicros;
 /// Maximum number of keys per step.
 const STEP_KEYS: usize = 256;
 /// Maximum number of slots per step. A step covers many slots because most slots have few keys or none. With
-/// a separate step for each slot, the overhead of the steps would outweigh their work.
+/// a separate step for each slot, scheduling the steps would cost more than scanning the slots.
 const STEP_SLOTS: usize = 256;
 /// Pause after a step, as a multiple of the step's duration.
 const PAUSE_FACTOR: u32 = 9;
@@ -25,9 +25,9 @@ const PAUSE_AFTER_BUSY: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Pass {
     watermark: Hlc,
-    /// The ring position at which to resume.
+    /// The ring position at which to resume, or `None` to start at the beginning of the slot.
     from: Option<u64>,
-    /// Whether busy keys were skipped, so that the pass must be repeated.
+    /// Whether the pass has skipped a busy key, in which case the pass must be repeated.
     is_partial: bool,
 }
 

@@ -11,8 +11,8 @@ use crate::node::NodeId;
 use crate::ring::Ring;
 use crate::time::MonoMicros;
 
-/// How long a report stays valid. A report is no longer true if its sender loses data and restarts. This time
-/// is kept short, so that a sender is unlikely to do so while its report is still in use.
+/// How long a report stays valid. If the sender loses data and restarts, its last report overstates its
+/// progress. A short validity period makes it unlikely that such a report is still in use after the restart.
 pub(super) const REPORT_TTL: Duration = Duration::from_secs(100);
 
 /// The latest report of one peer.
@@ -20,14 +20,14 @@ pub(super) const REPORT_TTL: Duration = Duration::from_secs(100);
 struct PeerReport {
     /// The contents of the last complete report, sorted by slot.
     reports: Vec<RangeReport>,
-    /// The sum of the `hidden` and `settled` watermarks of all slots in `reports`. Comparing the sums of two
+    /// The sum of the `hidden` and `settled` watermarks of all slots in `ranges`. Comparing the sums of two
     /// reports shows whether any of those watermarks has advanced.
     checksum: u64,
     received_at: MonoMicros,
-    /// A long report arrives in several messages, called parts. This holds the contents of the parts that
-    /// have arrived so far, while the report is incomplete.
+    /// A long report arrives in several messages, called parts. While a report is incomplete, this field
+    /// holds the contents of the parts that have arrived so far.
     partial: Vec<RangeReport>,
-    /// The sequence number of the report in `partial`.
+    /// The sequence number of the report in `pending_ranges`.
     report_number: u64,
     /// The index of the part that must arrive next.
     next_part: u16,
@@ -92,8 +92,8 @@ fn progress_checksum(reports: &[RangeReport]) -> u64 {
     reports.iter().map(checksum).fold(0, u64::wrapping_add)
 }
 
-/// Builds the report that `node` sends to each peer. It contains the `progress` of `node` in the slots of
-/// which both nodes are replicas.
+/// Builds the report that `node` sends to each peer. A report covers the slots of which both `node` and the
+/// peer are replicas. `progress` returns the progress of `node` in a given slot.
 pub(super) fn build_reports(
     ring: &Ring,
     node: NodeId,

@@ -5,15 +5,16 @@
 //! Such data takes three forms:
 //!
 //! - A *hint* names a key for which another node has missed rows.
-//! - A *repair mark* on a slot says that other nodes have missed rows of the slot for which there is no hint.
+//! - A *repair mark* on a slot says that other nodes have missed some of the slot's rows, and that no hint
+//!   names the keys of those rows.
 //! - *Orphaned rows* belong to a slot of which the node is not a replica, and have neither a hint nor a
 //!   repair mark.
 //!
 //! Orphaned rows exist for one of two reasons. Either an earlier attempt to delete them failed, in which case
 //! [`compute_floor`] deletes them. Or they were kept on purpose, because the key has a counter cell or
-//! sibling cell of the node's current [`Actor`], and the actor's next write to the key would be computed from
-//! that cell. In that case `compute_floor` switches the node to a new actor ID, so that its next call can
-//! delete the rows.
+//! sibling cell of the node's current [`Actor`], and the node needs that cell to compute its next write to
+//! the key. In that case `compute_floor` switches the node to a new actor ID. The node then no longer needs
+//! the cell, and the next call of `compute_floor` can delete the rows.
 
 use gyre_storage::{Hlc, KeyRef, Record, SLOTS, Slot, StorageError, Store};
 
@@ -76,8 +77,8 @@ pub fn compute_floor(
     Ok(oldest)
 }
 
-/// Deletes the records in `slots` that `may_delete` accepts and that have no hint. Returns the timestamp of
-/// the oldest remaining row.
+/// Deletes each record in `slots` for which `may_delete` returns `true`, unless a hint names its key. Returns
+/// the timestamp of the oldest remaining row.
 fn delete_orphaned_rows(
     store: &Store,
     slots: std::ops::Range<Slot>,

@@ -70,7 +70,8 @@ impl World {
         !self.down.contains(&node)
     }
 
-    /// Every node that is up and not in `excluded` completes anti-entropy and publishes its retention floor.
+    /// Makes every node that is up and not in `excluded` complete anti-entropy and publish its retention
+    /// floor.
     fn repair(&mut self, excluded: &[u64]) {
         let is_included = |node: &NodeId| self.is_up(*node) && !excluded.contains(&node.0);
         let included: Vec<NodeId> = self.replicas.keys().copied().filter(is_included).collect();
@@ -83,8 +84,8 @@ impl World {
         }
     }
 
-    /// Advances by `ms` in steps of one second, with periodic anti-entropy among the nodes that are not in
-    /// `excluded`.
+    /// Advances time by `ms` milliseconds, in steps of one second, with periodic anti-entropy among the nodes
+    /// that are not in `excluded`.
     fn run(&mut self, ms: u64, excluded: &[u64]) {
         for _ in 0..ms / 1_000 {
             self.now_ms += 1_000;
@@ -134,6 +135,7 @@ impl World {
         }
     }
 
+    /// Stores a row of `key` on each of `nodes`. The row is a tombstone if `value` is `None`.
     fn put(&self, nodes: &[u64], key: &[u8], now_ms: u64, value: Option<&[u8]>) {
         for node in nodes {
             let store = &self.replicas[&NodeId(*node)].store;
@@ -162,6 +164,7 @@ impl World {
     }
 }
 
+/// The HLC timestamp `at_ms` milliseconds after the start of the test.
 fn clock(at_ms: u64) -> Hlc {
     Hlc::from_millis(START_MS + at_ms)
 }
@@ -203,7 +206,7 @@ fn no_node_is_reported_as_blocking_within_the_first_grace_period() {
 }
 
 #[test]
-fn a_down_or_unrepaired_replica_blocks_the_watermark() {
+fn a_replica_that_is_down_or_runs_no_anti_entropy_blocks_the_watermark() {
     for is_down in [true, false] {
         let mut world = World::new(3, 3);
         world.put(&[1, 2], b"k", 2 * GRACE_MS, None);
@@ -255,7 +258,7 @@ fn a_hidden_tombstone_is_purged_only_after_another_anti_entropy_session() {
     world.run(60_000, &[]);
     assert!(world.watermark(1, b"k").hidden < clock(0));
     // The current watermark is older than the tombstone. The first of the two anti-entropy sessions below
-    // lets that watermark reach the `purged` phase. Only then can `hidden` advance past the tombstone.
+    // lets the current watermark reach the `purged` phase. Only then can `hidden` advance past the tombstone.
     world.repair(&[]);
     world.run(60_000, &[]);
     world.repair(&[]);
@@ -295,7 +298,7 @@ fn a_single_node_purges_tombstones_without_peers() {
 }
 
 #[test]
-fn failed_steps_are_retried_and_reports_from_non_peers_are_ignored() {
+fn only_recent_reports_from_live_peers_count_and_failed_storage_operations_make_no_progress() {
     let ring = ring(2, 2);
     let no_watermarks = |_| GcWatermark::default();
     let mut core = TombstoneGc::new(NodeId(1), GRACE, ring, no_watermarks, MonoMicros(0), clock(0));
@@ -312,6 +315,7 @@ fn failed_steps_are_retried_and_reports_from_non_peers_are_ignored() {
     assert_eq!(core.peer_reports.get(MonoMicros(0) + reports::REPORT_TTL * 2, NodeId(2), 4), None);
     core.peer_down(NodeId(2));
     assert_eq!(core.peer_reports.get(MonoMicros(0), NodeId(2), 4), None);
+    // The store fails, first when it persists a watermark and then when it removes rows.
     core.raising_watermarks = Some(vec![(0, GcWatermark { hidden: clock(1), ..GcWatermark::default() })]);
     core.on_watermarks_raised(MonoMicros(0), clock(0), false);
     assert_eq!(core.slot_states[0].watermark, GcWatermark::default());
@@ -357,7 +361,7 @@ fn a_pass_is_repeated_until_it_skips_no_busy_key() {
 }
 
 #[test]
-fn a_step_covers_many_slots_and_the_next_resumes_where_it_stopped() {
+fn a_removal_step_covers_many_slots_and_resumes_where_the_previous_step_stopped() {
     let no_watermarks = |_| GcWatermark::default();
     let mut core = TombstoneGc::new(NodeId(1), GRACE, ring(1, 1), no_watermarks, MonoMicros(0), clock(0));
     let watermark = GcWatermark { hidden: clock(1), counted: clock(1), purged: clock(1) };
@@ -396,7 +400,7 @@ fn a_step_covers_many_slots_and_the_next_resumes_where_it_stopped() {
 /// `hidden` advanced past that counter before the tombstone was removed, the counter would be hidden along
 /// with the tombstone.
 #[test]
-fn the_hidden_watermark_waits_until_earlier_dead_rows_are_removed() {
+fn the_hidden_watermark_does_not_advance_until_the_rows_of_already_hidden_keys_are_removed() {
     let mut world = World::new(3, 3);
     world.put(&[1, 2, 3], b"k", 0, None);
     world.run(2 * GRACE_MS, &[]);
@@ -451,7 +455,7 @@ fn a_multipart_report_round_trips_and_is_ignored_if_a_part_is_missing() {
 }
 
 #[test]
-fn a_non_replica_deletes_rows_unless_they_are_recent_have_a_hint_or_are_needed_by_its_actor() {
+fn a_non_replica_deletes_only_old_rows_that_have_no_hint_and_no_cell_of_its_current_actor() {
     let ring = ring(5, 3);
     let name = |number: usize| format!("k{number}").into_bytes();
     let is_foreign = |key: &[u8]| !ring.is_replica(NodeId(1), KeyRef::new(0, key).slot());

@@ -30,13 +30,14 @@ const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// its key and the commit of its row, so the session covers the increments that were in progress at the time
 /// of the advance.
 const SETTLE_MARGIN: Duration = Duration::from_secs(20);
-/// Watermarks stay behind the verified times and the retention floors by a margin, which is the grace period
-/// divided by this number. A row may be delayed by up to that margin, for example because its coordinator or
-/// a replica was frozen, and still arrive early enough for anti-entropy to spread it.
+/// The `hidden` watermark must be older than the verified times and the retention floors by a safety margin,
+/// which is the grace period divided by this number. The margin allows for a row that arrives late, for
+/// example because its coordinator or a replica was frozen. If the delay is within the margin, anti-entropy
+/// copies the row to all replicas before the watermark passes the row's timestamp.
 const MARGIN_DIVISOR: u64 = 6;
-/// Slots checked per step.
+/// The number of slots that are checked in one batch.
 const SLOTS_PER_STEP: Slot = 1_024;
-/// Delay between two steps of one cycle of checks over all slots.
+/// Delay between two batches of slots within one cycle of checks.
 const STEP_DELAY: Duration = Duration::from_millis(20);
 
 impl TombstoneGc {
@@ -76,9 +77,9 @@ impl TombstoneGc {
                 Some(minimum) => self.next_watermarks(now, slot, state.watermark, minimum, retention_floor),
                 None => state.watermark,
             };
-            // If another replica has a higher `hidden` watermark, that replica has already checked against
-            // the reports of all replicas that the watermark is safe. Adopt it right away: Merkle trees omit
-            // hidden keys, so the replicas' trees differ for as long as their `hidden` watermarks differ.
+            // If another replica has a higher `hidden` watermark, the reports of all replicas have already
+            // shown that watermark to be safe. Adopt the watermark right away: Merkle trees omit hidden keys,
+            // so the replicas' trees differ for as long as their `hidden` watermarks differ.
             let may_hide = state.removed >= state.watermark.counted;
             let hidden_watermark =
                 if may_hide { watermark.hidden.max(peer_hidden_max) } else { state.watermark.hidden };
@@ -123,9 +124,9 @@ impl TombstoneGc {
         replicas.map(|&peer| verified.get(slot, peer)).min().unwrap_or(Hlc(u64::MAX))
     }
 
-    /// Records `verified` as the slot's verified time. The slot becomes *settled* for its `counted` watermark
-    /// if the anti-entropy sessions that produced this time started at least [`SETTLE_MARGIN`] after that
-    /// watermark last advanced.
+    /// Records the slot's `verified_time`. The slot becomes *settled* for its `counted` watermark if the
+    /// anti-entropy sessions that produced this time started at least [`SETTLE_MARGIN`] after that watermark
+    /// last advanced.
     fn update_settled(&mut self, now: MonoMicros, slot: Slot, verified: Hlc) {
         let Some(state) = self.slot_states.get_mut(usize::from(slot)) else { return };
         state.verified = verified;
@@ -201,8 +202,8 @@ fn other_replicas<'a>(
     ring.replicas(slot).iter().filter(move |replica| **replica != node && !expired_members.contains(replica))
 }
 
-/// Whether `node` has compared each of its slots with every other replica by anti-entropy since it last
-/// started with an empty disk. Replicas in `expired_members` are ignored.
+/// Whether `node` has completed anti-entropy for each of its slots, with every other replica of the slot,
+/// since the node last started with an empty disk. Replicas in `expired_members` are ignored.
 pub fn is_fully_repaired(
     verified: &VerifiedTimes,
     ring: &Ring,

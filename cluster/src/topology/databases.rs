@@ -16,7 +16,7 @@ impl DatabaseRange {
         DatabaseRange { first: db, last: db }
     }
 
-    /// All databases of a server that has `count` databases. `count` must be between 1 and 256.
+    /// All databases of a server that has `database_count` databases, which must be between 1 and 256.
     #[must_use]
     pub fn all(count: usize) -> DatabaseRange {
         DatabaseRange { first: 0, last: u8::try_from(count.saturating_sub(1)).unwrap_or(u8::MAX) }

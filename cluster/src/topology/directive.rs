@@ -162,12 +162,12 @@ impl Topology {
     }
 
     /// Forced recovery: removes the owners in `lost` from the ring without a Paxos decision, for use when a
-    /// majority of the owners is gone. The directives that record the removal get the version `version`.
-    /// Returns `false` if no owner would remain.
+    /// majority of the owners is permanently lost. The directives that record the removal get the version
+    /// `version`. Returns `false` if no owner would remain.
     ///
-    /// An operator must have declared the nodes in `lost`, or their disks, permanently lost. Data that only
-    /// those nodes held is lost. If one of them has returned with an empty disk, it is removed from the ring
-    /// like the rest, but is not told to leave, so it then joins again like a new node.
+    /// An operator must have confirmed that the data on the nodes in `lost` cannot be recovered. Rows that
+    /// only those nodes held are lost. A node in `lost` that has returned with an empty disk is also removed
+    /// from the ring, but gets no directive to leave, so it then joins again like a new node.
     ///
     /// A forced recovery starts a new *era* ([`Plan::era`]): it increments the high bits of the epoch, so
     /// that the new epoch exceeds all earlier ones. If two nodes force a recovery concurrently, all nodes end

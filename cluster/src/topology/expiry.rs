@@ -3,9 +3,9 @@
 //! Tombstone GC removes a tombstone once the tombstone is on all replicas and is older than the grace period.
 //! A member that stays down for longer than the grace period would block GC until it returned, so the other
 //! members continue GC without it, and the absent member *expires*. An expired member may have missed a
-//! tombstone that is now gone, in which case its data would resurrect the deleted key. Expiry is recorded in
-//! the topology, because a node that runs GC without a member must be sure that all other nodes reject that
-//! member's data.
+//! tombstone that has since been removed, in which case the member's data would resurrect the deleted key.
+//! Expiry is recorded in the topology, because a node that runs GC without a member must be sure that all
+//! other nodes reject that member's data.
 
 use std::collections::BTreeSet;
 
@@ -25,8 +25,7 @@ pub struct MemberExpiry {
 }
 
 impl MemberExpiry {
-    /// Whether this expiry applies to the data that the member holds while its incarnation number is
-    /// `incarnation`.
+    /// Whether this expiry applies to the member's process with the incarnation number `incarnation`.
     ///
     /// Until the member returns with an empty store, the result is `true` for every incarnation, because a
     /// restart raises the incarnation without wiping the disk.
@@ -79,8 +78,8 @@ impl Topology {
         rejoined.is_valid() && self.merge_expiry(member, rejoined)
     }
 
-    /// Whether `member` is expired while its incarnation number is `incarnation`. If so, all nodes must
-    /// reject its data.
+    /// Whether the process of `member` with the incarnation number `incarnation` counts as expired. If so,
+    /// all nodes must reject data from that process.
     #[must_use]
     pub fn is_expired(&self, member: NodeId, incarnation: u64) -> bool {
         self.expiries.get(&member).is_some_and(|expiry| expiry.covers(incarnation))

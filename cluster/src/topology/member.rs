@@ -59,9 +59,9 @@ pub enum MemberState {
     Joining,
     /// The member owns its share of the ring.
     Active,
-    /// An operator has told the member to leave, but the ring still includes it. Either it owns a share,
-    /// which it keeps until other nodes have its data, or a ring transition that would make it an owner has
-    /// yet to be rolled back.
+    /// An operator has told the member to leave, but the ring still includes it. There are two cases. Either
+    /// the member is an owner, and remains one until other nodes have copied its data. Or the member was
+    /// still joining, and the ring transition that would make it an owner has not been rolled back yet.
     Leaving,
     /// The member has left permanently. Its entry is kept so that merging an older topology cannot resurrect
     /// the member.
@@ -94,9 +94,9 @@ pub struct Member {
     pub incarnation: u64,
     /// The number of times that this entry has changed since `incarnation` last increased.
     pub revision: u64,
-    /// The disk ID: the incarnation at which the node started with an empty disk. An owner's Paxos votes
-    /// count only while this ID equals the one in its [`OwnerShare`](super::OwnerShare), because a node that
-    /// loses its disk also loses its Paxos promises.
+    /// The disk ID: the incarnation number that the node had when it last started with an empty disk. A node
+    /// that loses its disk also loses its Paxos promises, so an owner's Paxos votes count only while this ID
+    /// equals the disk ID that the plan records for the owner ([`OwnerShare`](super::OwnerShare)).
     pub disk_id: u64,
     /// The address for Redis clients.
     pub client_addr: Endpoint,
@@ -109,7 +109,8 @@ pub struct Member {
     /// separate rack.
     pub rack: Option<String>,
     /// The configured number of virtual nodes, at most [`VNODES_MAX`]. The ring does not necessarily use the
-    /// configured `rack` and `vnodes`. The values that it uses are in the node's
+    /// configured `rack` and `vnodes`, because an operator can override them, and because changing the
+    /// settings of an owner has no effect on the ring. The values that the ring uses are in the node's
     /// [`OwnerShare`](super::OwnerShare).
     pub vnodes: u32,
     /// The version of Gyre that the node runs.

@@ -61,7 +61,7 @@ pub enum TransitionPhase {
 pub struct RingTransition {
     /// The current phase.
     pub phase: TransitionPhase,
-    /// The target layout.
+    /// The layout that the ring will have once the transition has completed.
     pub layout: Layout,
     /// Departing owners that are dead. The transition does not wait for them.
     pub dead_owners: BTreeSet<NodeId>,
@@ -75,8 +75,9 @@ pub struct Rings {
     /// The ring that routes requests. It is the same as `joint` in the bridge phase, and the same as
     /// `current` at all other times.
     pub routing: Arc<Ring>,
-    /// The ring of all nodes that store a slot or are about to. During either phase of a transition, it
-    /// includes both the old and the new owners.
+    /// The ring that lists, for each slot, all nodes that store the slot or will store it. During either
+    /// phase of a transition, it includes both the old and the new owners. Otherwise it is the same as
+    /// `current`.
     pub joint: Arc<Ring>,
 }
 
@@ -97,8 +98,8 @@ pub struct Plan {
     /// The plan's sequence number. It is 1 at bootstrap, and each Paxos decision increments it. A forced
     /// recovery makes it jump ahead ([`Plan::era`]).
     pub epoch: u64,
-    /// The epoch in which the ring that now routes requests ([`Rings::routing`]) took effect. Epochs that do
-    /// not affect routing, such as the start of the streaming phase, leave this field unchanged.
+    /// The epoch in which the ring that now routes requests ([`Rings::routing`]) took effect. A plan that
+    /// does not affect routing, such as the one that starts the streaming phase, leaves this field unchanged.
     pub routed_since: u64,
     /// The current layout.
     pub layout: Layout,

@@ -24,6 +24,7 @@ fn member(id: u64) -> Member {
     }
 }
 
+/// The initial topology of a cluster whose owners have the node IDs `ids`.
 fn cluster(ids: &[u64]) -> Topology {
     Topology::bootstrap(77, "test", 3, ids.iter().map(|&id| member(id)))
 }
@@ -138,7 +139,7 @@ proptest! {
     }
 
     #[test]
-    fn corrupt_bytes_are_rejected_or_round_trip_exactly(topology in any_topology(), index: usize, byte: u8) {
+    fn a_corrupted_encoding_is_rejected_or_round_trips(topology in any_topology(), index: usize, byte: u8) {
         let mut bytes = topology.encode();
         let index = index % bytes.len();
         bytes[index] = byte;
@@ -148,7 +149,7 @@ proptest! {
     }
 
     #[test]
-    fn random_input_never_causes_a_panic_and_is_rejected_if_short(mut bytes in vec(any::<u8>(), 0..200)) {
+    fn decoding_random_bytes_never_panics_and_fails_if_too_short(mut bytes in vec(any::<u8>(), 0..200)) {
         bytes.insert(0, FORMAT);
         prop_assert!(Topology::decode(&bytes).is_err() || bytes.len() > 30);
     }
@@ -186,7 +187,7 @@ fn an_admitted_node_is_in_the_desired_layout_but_owns_nothing_yet() {
 }
 
 #[test]
-fn directives_set_the_desired_layout_until_they_are_canceled() {
+fn directives_change_the_desired_layout_and_can_be_canceled() {
     let version_at = |hlc| Version { hlc: Hlc(hlc), node: 1 };
     let mut topology = cluster(&[1, 2, 3]);
     topology.admit(&member(4)).unwrap();
@@ -299,7 +300,7 @@ fn endpoints_display_as_host_and_port_with_brackets_for_ipv6() {
 }
 
 #[test]
-fn a_member_stays_expired_until_it_rejoins_empty() {
+fn a_member_stays_expired_until_it_rejoins_with_an_empty_store() {
     let id = NodeId(2);
     let mut topology = cluster(&[1, 2, 3]);
     assert!(!topology.expire_member(id, 5), "the topology records incarnation 1, not 5");
@@ -309,7 +310,7 @@ fn a_member_stays_expired_until_it_rejoins_empty() {
     // The member stays expired, however often it restarts with its old data.
     topology.renew(&Member { incarnation: 4, ..member(2) }).unwrap();
     assert!(topology.is_expired(id, 4) && topology.is_expired(id, 77) && !topology.is_expired(NodeId(1), 1));
-    assert!(!topology.rejoin_empty(id, 1), "rejoining requires a higher incarnation than the expired one");
+    assert!(!topology.rejoin_empty(id, 1), "rejoining requires an incarnation above 1, the one that expired");
     assert!(topology.rejoin_empty(id, 5) && !topology.rejoin_empty(id, 5));
     assert!(
         topology.is_expired(id, 4) && !topology.is_expired(id, 5) && topology.expired_members().is_empty()
@@ -320,7 +321,7 @@ fn a_member_stays_expired_until_it_rejoins_empty() {
 }
 
 #[test]
-fn readmission_after_disk_loss_ends_a_members_expiry() {
+fn an_expired_member_is_no_longer_expired_once_it_is_readmitted_with_an_empty_disk() {
     let mut topology = cluster(&[1, 2]);
     topology.expire_member(NodeId(2), 1);
     let changed = topology.admit(&Member { incarnation: 2, ..member(2) }).unwrap();

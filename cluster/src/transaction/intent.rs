@@ -8,8 +8,8 @@ use crate::key::KeyBuf;
 use crate::level::QuorumMode;
 use crate::node::NodeId;
 
-/// Identifies one attempt to commit a transaction. The ID is a version that the coordinator assigns, and is
-/// therefore unique even across restarts.
+/// Identifies one attempt to commit a transaction. The coordinator generates the ID as it would a row's
+/// [`Version`] (an HLC timestamp and its node ID), so the ID is unique even across restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TransactionId(pub Version);
 
@@ -32,8 +32,8 @@ pub struct Part {
     /// The rows that the transaction writes to the key, or [`Record::ABSENT`] if it only reads the key.
     pub rows: Record,
     /// Whether participants must lock the key and check that its record still has the digest `read_digest`.
-    /// This is `false` at the consistency level ONE, and also if the key's live replicas are too few to form
-    /// a quorum without fallbacks.
+    /// The field is `false` at the consistency level ONE, and also if the key has too few live replicas to
+    /// form a quorum without fallbacks.
     pub(crate) needs_validation: bool,
 }
 
@@ -54,8 +54,9 @@ impl Part {
         !self.rows.is_absent()
     }
 
-    /// Whether this part is valid at a replica that holds `record`: the key has not changed since the
-    /// transaction read it, and any rows that the transaction writes are newer than the record.
+    /// Whether this part passes validation on a replica that holds `record`. It passes if the key has not
+    /// changed since the transaction read it, and if the rows that the transaction writes, if any, are newer
+    /// than the record.
     pub(crate) fn matches(&self, record: &Record) -> bool {
         let is_newest = !self.writes() || record.newest_version() < self.rows.newest_version();
         is_newest && record.digest() == self.read_digest
@@ -76,7 +77,8 @@ pub struct TransactionMembers {
     pub(crate) epoch: u64,
 }
 
-/// The prepare request for one participant.
+/// The request that asks one participant to prepare a transaction. Unless the transaction only reads, the
+/// participant persists this request until the transaction has been decided.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Intent {
     pub id: TransactionId,

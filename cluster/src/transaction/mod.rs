@@ -3,9 +3,10 @@
 //! 1. A transaction runs on a [`WriteSet`], which despite its name also holds the read set: it contains every
 //!    record that the transaction has read, with the transaction's own rows applied on top. Running the
 //!    transaction has no external effect, so its result can be discarded and it can be run again.
-//! 2. The transaction is [committed](crate::coordinator::Coordinator::commit) by two-phase commit. A majority
-//!    of each key's replicas checks that the key has not changed since the transaction read it, and persists
-//!    the transaction's writes as an [`Intent`]. The outcome is then decided by [Paxos](paxos).
+//! 2. The transaction is [committed](crate::coordinator::Coordinator::commit) by two-phase commit. For each
+//!    key, a majority of the replicas must confirm that the key has not changed since the transaction read
+//!    it. Those replicas persist the transaction's writes as an [`Intent`], which is durable but not yet
+//!    visible. The outcome is then decided by [Paxos](paxos).
 //! 3. If a key has changed since it was read, the transaction runs again.
 
 mod intent;

@@ -12,8 +12,8 @@
 //!
 //! Deviations from the paper:
 //!
-//! - The paper runs one Paxos instance per participant. Gyre runs one per transaction, and each node keeps
-//!   its state in a [`TransactionRecord`], similar to CockroachDB's transaction records.
+//! - In the paper, there is one Paxos instance per participant. Gyre runs one per transaction, and each node
+//!   keeps its state in a [`TransactionRecord`], similar to CockroachDB's transaction records.
 //! - Transaction records are deleted once every node of the transaction knows the decision. An acceptor that
 //!   has deleted its record has forgotten its vote, so a delayed request must not make it vote again. An
 //!   acceptor therefore votes at ballot zero only while it holds the intent. It votes at a higher ballot only
@@ -61,7 +61,7 @@ pub enum PaxosRequest {
     /// Accept *commit* at ballot zero. If `is_decisive` is set, the receiver's vote completes a majority, so
     /// the receiver commits the transaction at once.
     Commit { is_decisive: bool },
-    /// Paxos phase 1: reject lower ballots from now on, and report the last vote.
+    /// Paxos phase 1: promise to reject lower ballots from now on, and reply with the most recent vote.
     Promise(Ballot),
     /// Paxos phase 2: accept this vote.
     Accept(Vote),
@@ -76,20 +76,23 @@ pub enum PaxosReply {
     Promised { ballot: Ballot, accepted: Option<Vote> },
     /// The acceptor has accepted the decision that was proposed at the given ballot.
     Accepted(Ballot),
-    /// The acceptor has refused the request. The value is the ballot that it promised last.
+    /// The acceptor has rejected the request. The value is the highest ballot that the acceptor has promised.
     Rejected(Ballot),
     /// The node knows the decision, and has applied or discarded its intent.
     Decided(Decision),
-    /// The acceptor does not vote, either because it has lost data and its transaction record may be among
-    /// that data, or because it has left the cluster.
+    /// The acceptor does not vote, either because it has lost data that may have included its transaction
+    /// record, or because it has left the cluster.
     Abstained,
 }
 
 /// A node's durable state for the decision of one transaction, as a Paxos acceptor and learner.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct TransactionRecord {
+    /// The highest ballot that the node has promised.
     pub promised: Ballot,
+    /// The node's most recent vote, if any.
     pub accepted: Option<Vote>,
+    /// The final decision, once the node knows it.
     pub decision: Option<Decision>,
 }
 
@@ -157,20 +160,21 @@ pub struct Proposer {
     highest_vote: Option<Vote>,
     /// The final decision, if an acceptor has replied that it knows it.
     learned: Option<Decision>,
-    /// The acceptors that have granted the request of the current phase.
+    /// The acceptors that have promised (in phase 1) or accepted (in phase 2).
     granted: u8,
-    /// The acceptors that have rejected the request, or from which no reply will arrive.
+    /// The acceptors that have rejected the request, or from which no reply will arrive. In phase 2, this set
+    /// also includes the acceptors that had not promised by the end of phase 1.
     failed: u8,
     /// The acceptors that have replied with [`PaxosReply::Abstained`].
     abstained: u8,
 }
 
 impl Proposer {
-    /// Creates the proposer for `ballot`. `acceptors` is the number of acceptors. The caller must then send
-    /// the acceptors [`PaxosRequest::Commit`] if `ballot` is zero, and [`PaxosRequest::Promise`] otherwise.
+    /// Creates the proposer for `ballot`. The caller must then send the acceptors [`PaxosRequest::Commit`] if
+    /// `ballot` is zero, and [`PaxosRequest::Promise`] otherwise.
     ///
     /// # Panics
-    /// If `acceptors` is not between 1 and 8.
+    /// If `acceptor_count` is not between 1 and 8.
     #[must_use]
     pub fn new(ballot: Ballot, acceptors: usize) -> Proposer {
         assert!((1..=8).contains(&acceptors), "a transaction has 1 to 8 acceptors");
@@ -230,10 +234,10 @@ impl Proposer {
         NextStep::Propose { vote: Vote { ballot: self.ballot, decision }, acceptors: promised }
     }
 
-    /// Whether the set `acceptors` is a quorum: either it is a majority, or it includes every acceptor that
-    /// does not abstain. Any two quorums intersect, unless half or more of the acceptors have lost their
-    /// transaction records. In that case no majority can vote, and without the second kind of quorum the
-    /// transaction would stay in doubt forever.
+    /// Whether `acceptor_set` is a quorum: either it is a majority, or it includes every acceptor that does
+    /// not abstain. Any two quorums intersect, unless half or more of the acceptors have lost their
+    /// transaction records. The second kind of quorum exists for exactly that case: no majority can then
+    /// vote, so the transaction would otherwise stay in doubt forever.
     fn is_quorum(&self, acceptors: u8) -> bool {
         2 * acceptors.count_ones() > self.acceptors.count_ones()
             || acceptors | self.abstained == self.acceptors

@@ -16,10 +16,10 @@ pub struct WriteSet {
     keys: HashTable<Entry>,
     /// The total size of the rows that the transaction has written.
     written_bytes: usize,
-    /// On disk, the row of every element repeats the name of its collection. This field counts the extra
-    /// bytes that long key names add to the transaction's writes in that way
-    /// ([`gyre_storage::repeated_name_bytes`]). The limit on these bytes applies to the sum over all writes,
-    /// because the writes are committed together.
+    /// The extra bytes that long key names add to the transaction's writes, because on disk the row of every
+    /// element repeats the name of its collection ([`gyre_storage::repeated_name_bytes`]). All of the
+    /// transaction's writes are committed together, so `limits::check_repeated_name_bytes` is applied to
+    /// this total, not just to each write.
     repeated_name_bytes: usize,
 }
 
@@ -43,7 +43,8 @@ pub struct WriteSetEnv<'a> {
     pub actor: u64,
     /// The *writer ID*, which takes the place of `actor` when the transaction modifies a collection or
     /// increments a counter. The node switches to a new writer ID whenever one of its writes may be stored on
-    /// other replicas but not locally, so that its later writes cannot overwrite that write.
+    /// other replicas but not locally. Its later writes then go to different cells, and cannot overwrite the
+    /// write that is missing locally.
     pub writer_id: u64,
     /// A function that takes a version, and returns a new, later version from this node's clock.
     pub stamp: &'a dyn Fn(Version) -> Version,
@@ -79,8 +80,8 @@ impl WriteSet {
         }
     }
 
-    /// Applies `rmw` to `key`. The key must have been added with [`WriteSet::read`], and `rmw` must not carry
-    /// a causal context.
+    /// Applies `rmw` to `key`. The key must have been added with [`WriteSet::add_to_read_set`], and `rmw`
+    /// must not carry a causal context.
     ///
     /// # Errors
     /// If the operation cannot be applied to the key's record, for example because the key has the wrong
@@ -209,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_reads_its_own_writes_and_commits_all_of_them() {
+    fn a_transaction_reads_its_own_writes_and_passes_all_of_them_to_the_commit() {
         let mut write_set = WriteSet::default();
         let key_ref = |key: &'static [u8]| KeyRef::new(0, key);
         assert!(write_set.get(key_ref(b"n")).is_none());

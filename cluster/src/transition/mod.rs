@@ -1,23 +1,23 @@
-//! Ring transitions (rebalancing): nodes join, leave or change their share without losing or hiding any
-//! acknowledged write.
+//! Ring transitions (rebalancing): nodes join, leave or change their share without any acknowledged write
+//! being lost, or being missed by a read.
 //!
 //! The current layout of the ring and the state of any transition are recorded in the [`Plan`]. A transition
-//! has two phases ([`TransitionPhase`](crate::topology::TransitionPhase)). Starting a phase and completing
-//! the transition each take a new plan, which a majority of the owners decides ([`crate::paxos`]).
+//! has two phases ([`TransitionPhase`](crate::topology::TransitionPhase)). A new plan is needed to start each
+//! phase, and another to complete the transition. The owners decide each plan by Paxos ([`crate::paxos`]).
 //!
 //! 1. **Streaming**: the new owners copy the data of the slots that they will own, using ordinary
 //!    anti-entropy. Requests still go to the old owners only.
 //! 2. **Bridge**: each request needs a joint quorum of the old and the new owners. Meanwhile each old owner
 //!    sets a *fence*: from then on, it rejects requests that were routed by an earlier plan. A coordinator
 //!    that still uses an earlier plan can therefore no longer reach a majority. Each new owner then runs
-//!    anti-entropy again, with so many fenced old owners that every majority of the old owners includes one
-//!    of them. After that, the new owners hold every acknowledged write.
+//!    anti-entropy again, with a set of fenced old owners that is large enough to overlap every majority of
+//!    the old owners. After that, the new owners hold every acknowledged write.
 //!
 //! The new ring then takes effect. Until that point the transition can be rolled back. The protocol is
 //! model-checked exhaustively in `cluster/tests/transition`. This module determines which plan to propose
 //! next, and when to propose it.
 //!
-//! Every member runs this module's state machine, [`Transition`], once a second, and gossips its own
+//! Every member runs this module's state machine, [`TransitionCore`], once a second, and gossips its own
 //! [`TransitionProgress`]. Once all involved nodes have finished the current phase, the owners propose the
 //! next plan. The owner with the lowest ID proposes immediately, and the other owners propose after
 //! increasing delays.
@@ -48,10 +48,12 @@ pub const REPLACE_AFTER_DEFAULT: Duration = Duration::from_secs(3 * 3_600);
 /// requests) must stay unchanged before a transition starts. The delay lets nodes that were started at about
 /// the same time join in a single transition.
 const STABLE_PERIOD: Duration = Duration::from_secs(5);
-/// The live owners propose a plan in the order of their IDs, each this much later than the one before.
+/// The live owners propose a plan one after another, in the order of their IDs. This is the delay between one
+/// owner's proposal and the next owner's.
 const PROPOSAL_STAGGER: Duration = Duration::from_secs(2);
 /// The maximum number of owners that keep proposing a plan while at least half of the owners seem to be down.
-/// If all live owners kept proposing, the number of messages would be quadratic in the number of owners.
+/// Proposals are then likely to fail, and if all live owners kept retrying, the number of messages would be
+/// quadratic in the number of owners.
 const MINORITY_PROPOSERS_MAX: usize = 3;
 /// A node normally sets its fence only once no peer uses an earlier plan. After this long it sets the fence
 /// anyway, because a peer that has still not learned of the new plan is presumably frozen or cut off by a
@@ -66,7 +68,7 @@ pub struct TransitionProgress {
     /// The epoch of the plan to which this progress refers.
     pub epoch: u64,
     /// The node's HLC value when it set its fence, that is, when it began to reject requests from epochs
-    /// before [`Plan::routed_since`]. `None` if it has not done so yet.
+    /// before [`Plan::routing_epoch`]. `None` if it has not done so yet.
     pub fence: Option<Hlc>,
     /// The units of work that the node has completed. One unit is to run anti-entropy for one slot with one
     /// of the slot's old owners.
@@ -94,8 +96,8 @@ impl TransitionProgress {
         if self.units_total == 0 { 100 } else { u8::try_from(done).unwrap_or(100) }
     }
 
-    /// The estimated remaining time at the rate so far, or `None` if there is no progress to extrapolate
-    /// from.
+    /// The estimated remaining time in seconds, assuming that the work continues at its average rate so far,
+    /// or `None` if there is no progress to extrapolate from.
     #[must_use]
     pub fn seconds_left(&self) -> Option<u64> {
         let (done, remaining) =
@@ -164,14 +166,15 @@ pub enum TransitionEffect {
 /// One node's ring transition state machine. See the [module](self).
 #[derive(Debug)]
 pub struct Transition {
-    /// The current epoch. `learned_at` and `learned_at_hlc` are when this node learned of it, by the
-    /// monotonic clock and by the HLC.
+    /// The epoch of the current plan.
     epoch: u64,
+    /// When this node learned of `epoch`, by the monotonic clock.
     learned_at: MonoMicros,
+    /// When this node learned of `epoch`, by the HLC.
     learned_at_hlc: Hlc,
     /// The anti-entropy bytes that this node had received when it learned of the current epoch.
     bytes_received: u64,
-    /// The epoch and timestamp of the last fence.
+    /// The lowest epoch that this node's latest fence accepts, and the time at which the fence was set.
     fence: Option<(u64, Hlc)>,
     /// The desired layout, and since when it has been unchanged.
     desired_layout: Option<(Layout, MonoMicros)>,

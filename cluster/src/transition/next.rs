@@ -7,9 +7,9 @@ use super::{MemberView, TransitionContext, TransitionProgress, streaming};
 use crate::node::NodeId;
 use crate::topology::{Directive, Layout, OwnerShare, Plan, RingTransition, TransitionPhase};
 
-/// Owners that are down are not replaced during a *mass outage*. The cluster has a mass outage if at least
-/// this many owners are down at once, and if that is also more than a certain fraction of all owners (see
-/// [`MASS_OUTAGE_DIVISOR`]).
+/// Owners that are down are not replaced during a *mass outage*. The cluster has a mass outage if two
+/// conditions hold. The first is that at least this many owners are down at once. [`MASS_OUTAGE_DIVISOR`]
+/// defines the second.
 const MASS_OUTAGE_OWNERS_MIN: usize = 3;
 /// The second condition for a mass outage: more than `1 / MASS_OUTAGE_DIVISOR` of all owners are down.
 const MASS_OUTAGE_DIVISOR: usize = 20;
@@ -63,9 +63,9 @@ pub(super) fn next_plan(
     }
     let Some(transition) = &plan.transition else { return start_transition(context, desired) };
     if must_roll_back(context, transition, desired) {
-        // Roll back. This needs no fence: a coordinator that has not learned of the rollback still uses a
-        // joint quorum, which includes a quorum of the old owners. Its quorums therefore overlap those of all
-        // other coordinators.
+        // After a rollback, the owners need not reject requests that were routed by the previous plan. A
+        // coordinator that has not learned of the rollback still uses a joint quorum, which includes a quorum
+        // of the old owners. Its quorums therefore overlap those of all other coordinators.
         return Ok(Some(Plan { epoch: plan.epoch + 1, transition: None, ..plan.clone() }));
     }
     let is_done = |id: &NodeId| {
@@ -170,8 +170,8 @@ fn inherit_tokens(from: &Layout, to: &mut Layout) {
     let mut departing_tokens: Vec<NodeId> = departing.map(|(_, share)| share.token_source).rev().collect();
     // A joining node with no departing node to inherit from uses the tokens derived from its own ID. But if
     // the joining node was an owner before, another node may have inherited those tokens. In that case the
-    // joining node takes an unused set of tokens: those derived from the ID of an owner that has itself
-    // inherited other tokens.
+    // joining node needs tokens that are not in use. An owner that has inherited tokens does not use the ones
+    // derived from its own ID, so the joining node takes those.
     let mut unused: Vec<NodeId> = from.owners.keys().copied().filter(|id| !in_use.contains(id)).collect();
     for (id, share) in to.owners.iter_mut().filter(|(id, _)| !from.owners.contains_key(id)) {
         let own_or_unused_tokens = || if in_use.contains(id) { unused.pop().unwrap_or(*id) } else { *id };
@@ -182,13 +182,14 @@ fn inherit_tokens(from: &Layout, to: &mut Layout) {
 /// The owners that have been down for long enough to be replaced.
 ///
 /// The result is empty during a mass outage, that is, when many owners in the cluster, or most owners in one
-/// rack, are down at once. Nodes that fail together are likely to return. It is also empty if too few owners
-/// would remain.
+/// rack, are down at once. Nodes that fail together are likely to return, so replacing them would move data
+/// needlessly. The result is also empty if fewer owners than the replication factor would remain.
 pub(super) fn owners_to_replace(context: &TransitionContext<'_>, desired: &Layout) -> BTreeSet<NodeId> {
     let owners = &context.topology.plan.layout.owners;
     let downtime =
         |id: &NodeId| context.others.get(id).filter(|member| !member.is_up).map(|member| member.downtime);
-    // Counts the owners that are down, and all owners, in `rack` or (for `None`) in the whole cluster.
+    // Returns two counts for `rack`: its owners that are down, and all of its owners. If `rack` is `None`,
+    // the counts cover the whole cluster.
     let down = |rack: Option<&str>| {
         let in_rack = owners.iter().filter(|(_, share)| rack.is_none() || share.rack.as_deref() == rack);
         in_rack.fold((0, 0), |(down, total), (id, _)| (down + usize::from(downtime(id).is_some()), total + 1))
@@ -209,7 +210,7 @@ pub(super) fn owners_to_replace(context: &TransitionContext<'_>, desired: &Layou
     if may_replace { overdue } else { BTreeSet::new() }
 }
 
-/// A copy of `from` in which the share of a single node is changed to match `to`. `None` if all shares
+/// A copy of `current` in which the share of a single node is changed to match `target`. `None` if all shares
 /// already match.
 fn change_one_node(from: &Layout, to: &Layout) -> Option<Layout> {
     let ids: BTreeSet<NodeId> = from.owners.keys().chain(to.owners.keys()).copied().collect();

@@ -4,7 +4,8 @@
 //! called its *sources*. There must be enough sources that every majority of the old owners includes at least
 //! one source. Every old owner that gives up the slot must be among the sources, because that owner may be
 //! the only holder of a write that it has acknowledged. If the transition reduces the number of replicas that
-//! form a majority, the owners that keep the slot must also run anti-entropy with such a set of sources.
+//! form a majority, even the owners that keep the slot must run anti-entropy with such a set of sources,
+//! because the smaller quorums might otherwise miss an earlier write.
 
 use std::collections::BTreeSet;
 
@@ -20,8 +21,8 @@ use crate::topology::{Directive, Directives, RingTransition, TransitionPhase};
 ///
 /// In the streaming phase, an anti-entropy session counts if it started after this node learned of the
 /// transition (`learned_at`). In the bridge phase, a session with a peer counts only if it started after that
-/// peer set its fence, that is, began to reject requests routed by an earlier ring. `fence` is the time at
-/// which this node set its own fence.
+/// peer set its fence, that is, began to reject requests routed by an earlier ring. `own_fenced_at` is the
+/// time at which this node set its own fence.
 pub(super) fn streaming_progress(
     context: &TransitionContext<'_>,
     learned_at: Hlc,
@@ -81,7 +82,8 @@ fn nodes_where(joint_ring: &Ring, predicate: impl Fn(usize, OwnerMasks) -> bool)
     nodes
 }
 
-/// The timestamp at which `node` set its fence. `own_fence` is this node's fence timestamp.
+/// The timestamp at which `node` set its fence. `own_fenced_at` is the timestamp at which this node set its
+/// own fence.
 fn fence_of(context: &TransitionContext<'_>, node: NodeId, own_fence: Option<Hlc>) -> Option<Hlc> {
     if node == context.node {
         return own_fence;
@@ -97,7 +99,8 @@ fn must_stream(replica_index: usize, masks: OwnerMasks) -> bool {
     let majority = |owners: u8| Consistency::Quorum.needed(owners.count_ones() as usize);
     let is_new_owner = old & bit(replica_index) == 0;
     let majority_shrinks = majority(new) < majority(old);
-    // If the slot gains no owner, one of the remaining owners collects the data of the departing ones.
+    // If the slot loses owners but gains none, the first of the remaining owners copies the data of the
+    // departing ones.
     let collects_departing_data =
         new & !old == 0 && old & !new != 0 && new.trailing_zeros() as usize == replica_index;
     new & bit(replica_index) != 0 && (is_new_owner || majority_shrinks || collects_departing_data)
@@ -114,7 +117,7 @@ fn sources(
     let OwnerMasks { old, new } = masks;
     let owners = old.count_ones() as usize;
     // Owners that an operator has declared dead cannot supply data, so never require more sessions than there
-    // are surviving owners.
+    // are surviving owners. But always require at least one.
     let is_dead = |node: &NodeId| matches!(directives.get(*node), Some(Directive::Leave { is_dead: true }));
     let dead = replicas.iter().take(owners).filter(|node| is_dead(node)).count();
     let needed = (owners - Consistency::Quorum.needed(owners) + 1).min((owners - dead).max(1));

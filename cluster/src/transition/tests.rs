@@ -31,9 +31,9 @@ struct Cluster {
     /// For each member, the start times of the anti-entropy sessions that it has completed.
     verified: BTreeMap<NodeId, VerifiedTimes>,
     down: Vec<NodeId>,
-    /// The value of `seconds` when the nodes in `down` went down.
+    /// The value of `now_s` when the nodes in `down_nodes` went down.
     down_since: u64,
-    /// The current simulated time.
+    /// The current simulated time, in seconds.
     seconds: u64,
 }
 
@@ -271,15 +271,15 @@ fn a_joining_node_inherits_the_tokens_of_a_departing_node() {
         (cluster.owners(), cluster.topology.plan.layout.owners[&NodeId(5)].token_source),
         (vec![1, 3, 4, 5], NodeId(2))
     );
-    // Node 5 has inherited the tokens of node 2. When node 2 returns, it therefore gets the unused tokens
-    // that are derived from node 5's ID.
+    // Node 5 has inherited the tokens of node 2. When node 2 returns, it therefore gets the tokens that are
+    // derived from node 5's ID, which no node uses.
     cluster.set_directive(2, Directive::Own { rack: None, vnodes: 8 });
     (0..3).for_each(|_| drop(cluster.decide()));
     assert_eq!(cluster.topology.plan.layout.owners[&NodeId(2)].token_source, NodeId(5));
 }
 
 #[test]
-fn a_down_owner_with_data_to_hand_off_blocks_a_transition_until_it_is_declared_dead() {
+fn an_owner_that_is_down_and_must_hand_off_data_blocks_a_transition_until_declared_dead() {
     let mut cluster = Cluster::new(4);
     cluster.join(5);
     cluster.decide();

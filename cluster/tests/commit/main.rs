@@ -15,15 +15,16 @@ fn three_nodes(recoveries_max: u8) -> CommitModel {
 }
 
 /// A model with four nodes, and two keys that have different replicas. The coordinator (node 0) is not one of
-/// the Paxos acceptors that vote on the outcome, so its proposal (Paxos ballot zero) needs the votes of two
-/// other nodes.
+/// the Paxos acceptors that vote on the outcome, so its proposal to commit needs the votes of two other nodes
+/// instead of one.
 fn four_nodes(recoveries_max: u8) -> CommitModel {
     CommitModel { nodes: 4, keys: vec![0b0111, 0b1110], acceptors: vec![1, 2, 3], recoveries_max, bug: None }
 }
 
+/// Explores all states of `model`, and asserts that all of its properties hold.
 fn verify(model: CommitModel) {
     let checker = model.checker().spawn_dfs().join();
-    println!("{} states", checker.unique_state_count());
+    println!("explored {} distinct states", checker.unique_state_count());
     checker.assert_properties();
 }
 
@@ -45,7 +46,7 @@ fn competing_recoveries_reach_the_same_decision() {
 }
 
 /// Shows that the model can detect faults: each [`Bug`] is a deliberate deviation from the protocol, and must
-/// violate one of the model's two safety properties.
+/// violate one of the model's two safety properties, "atomic" and "recoverable" (see `model.rs`).
 #[test]
 fn every_planted_bug_is_found() {
     let bugs = [
@@ -59,7 +60,7 @@ fn every_planted_bug_is_found() {
     for (bug, model) in bugs {
         let checker = CommitModel { bug: Some(bug), ..model }.checker();
         let found = checker.finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join().discoveries();
-        println!("{bug:?}");
+        println!("finished the search for the planted bug {bug:?}");
         assert!(found.contains_key("atomic") || found.contains_key("recoverable"), "{bug:?} was not found");
     }
 }

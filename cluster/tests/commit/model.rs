@@ -1,6 +1,6 @@
-//! A model of the commit of one transaction, as a state machine for the model checker `stateright`. The Paxos
-//! acceptors and proposers are the types that the server uses. A *recovery* is a node's attempt to finish the
-//! transaction in place of the coordinator, by running a higher ballot.
+//! A model of the commit of one transaction, as a state machine for the model checker `stateright`. For the
+//! Paxos acceptors and proposers, the model uses the same types as the server. A *recovery* is a node's
+//! attempt to finish the transaction in place of the coordinator, by running Paxos with a higher ballot.
 //!
 //! The network is a set of requests. Each request is delivered either once, at any later time, or never. That
 //! covers message loss, reordering, pauses and partitions. A reply either reaches the sender of the request
@@ -45,6 +45,7 @@ pub(crate) struct CommitModel {
     pub(crate) nodes: usize,
     /// For each key, the set of its replicas.
     pub(crate) keys: Vec<u8>,
+    /// The nodes that are the transaction's Paxos acceptors.
     pub(crate) acceptors: Vec<usize>,
     /// The maximum number of recoveries that may start. The recoveries that `is_recoverable` simulates in
     /// every state do not count toward this limit.
@@ -61,10 +62,13 @@ struct Entry {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Node {
+    /// The node's current entry. A crash replaces it with `disk_entry`.
     memory: Option<Entry>,
+    /// The entry that the node has persisted.
     disk: Option<Entry>,
     /// Whether the node has applied the transaction's writes.
     has_applied: bool,
+    /// The recovery that the node is running, if any.
     recovery: Option<Recovery>,
 }
 
@@ -77,10 +81,10 @@ enum Recovery {
 
 /// The progress of the coordinator.
 ///
-/// In `Proposing`, `requested` is the set of nodes whose votes the coordinator has requested, and `learned`
-/// is a decision that the coordinator has found in its own node's transaction record. In `Applying`,
-/// `is_announced` says whether it has sent out the decision to commit, and `applied` is the set of nodes that
-/// have acknowledged that decision.
+/// In `Proposing`, `asked_nodes` is the set of nodes whose votes the coordinator has requested, and
+/// `learned_decision` is a decision that the coordinator has found in its own node's transaction record. In
+/// `Applying`, `is_announced` says whether it has sent out the decision to commit, and `applied_nodes` is the
+/// set of nodes that have acknowledged that decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Phase {
     Preparing,
@@ -97,17 +101,19 @@ pub(crate) enum NetworkMessage {
     /// Delete the node's whole [`Entry`].
     Forget,
     FromCoordinator(PaxosRequest),
+    /// A request from the recovery that runs on the given node.
     FromRecovery(usize, PaxosRequest),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct State {
     nodes: Vec<Node>,
+    /// The messages in flight, each with the index of its receiver.
     network: BTreeSet<(usize, NetworkMessage)>,
     phase: Phase,
     /// The nodes that the coordinator knows to have prepared.
     prepared: u8,
-    /// The value of `prepared` at the time when the coordinator proposed *commit*.
+    /// The value of `prepared_nodes` at the time when the coordinator proposed *commit*.
     prepared_at_proposal: u8,
     /// The outcome as known to the coordinator. After an abort, a real coordinator runs the transaction's
     /// commands again, so no write of the aborted attempt may ever become visible.
@@ -147,6 +153,7 @@ impl CommitModel {
         self.bug == Some(bug)
     }
 
+    /// The indexes of the bits that are set in `mask`, up to the number of nodes.
     fn nodes_in(&self, nodes: u8) -> impl Iterator<Item = usize> + use<> {
         (0..self.nodes).filter(move |node| nodes & bit(*node) != 0)
     }
@@ -217,7 +224,7 @@ impl CommitModel {
         }
     }
 
-    /// The coordinator proposes *commit*, and persists its own intent and vote. If its own node refuses the
+    /// The coordinator proposes *commit*, and persists its own intent and vote. If its own node rejects the
     /// proposal, the coordinator aborts instead.
     fn propose(&self, state: &mut State) {
         let node = &mut state.nodes[COORDINATOR];
@@ -343,9 +350,9 @@ impl CommitModel {
         state.outcome == Some(Decision::Commit) || state.nodes.iter().any(|node| node.has_applied)
     }
 
-    /// The property "atomic": if any write of the transaction is visible, two conditions hold. The
-    /// coordinator has not reported an abort, and each key has a majority of replicas in which every replica
-    /// either has applied the transaction or blocks the key with an intent.
+    /// The property "atomic": if any write of the transaction is visible, two conditions hold. First, the
+    /// coordinator has not reported an abort. Second, for each key, a majority of the replicas have either
+    /// applied the transaction or hold its intent, which makes reads of the key wait.
     fn is_atomic(&self, state: &State) -> bool {
         let has_rows_or_intent = |node: &usize| {
             let Node { has_applied, memory, disk, .. } = state.nodes[*node];

@@ -25,7 +25,7 @@ fn for_each_cluster(warmup_ms: u64, check: impl Fn(&mut World) + std::panic::Ref
             check(&mut world);
         });
         if let Err(panic) = outcome {
-            eprintln!("failing: {count} nodes, GYRE_SEED={seed}");
+            eprintln!("the test failed with {count} nodes and GYRE_SEED={seed}");
             std::panic::resume_unwind(panic);
         }
     }
@@ -59,7 +59,7 @@ fn nodes_that_start_together_mark_each_other_up_within_seconds() {
 }
 
 #[test]
-fn every_node_detects_a_crash_after_17_to_27_seconds() {
+fn every_node_detects_the_crash_of_a_peer_after_17_to_27_seconds() {
     for_each_cluster(120_000, |world| {
         world.run_for_random_offset();
         let (dead, at_us) = (world.random_node(), world.now_us());
@@ -89,7 +89,7 @@ fn a_crashed_node_is_marked_up_again_within_seconds_of_its_restart() {
 }
 
 #[test]
-fn a_restarted_node_never_marks_a_dead_node_up() {
+fn a_restarted_node_does_not_mark_a_peer_up_that_crashed_before_the_restart() {
     for_each_cluster(60_000, |world| {
         let (dead, restarted) = (0, 1);
         world.crash(dead);

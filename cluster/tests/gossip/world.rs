@@ -36,8 +36,10 @@ pub(crate) struct Verdict {
 pub(crate) struct StateChange {
     node: NodeId,
     incarnation: u64,
+    /// The version of the node's gossip state after the change.
     version: u64,
     changed_at_us: u64,
+    /// Indexed by node. `None` for a node that has not received the change yet.
     received_at_us: Vec<Option<u64>>,
 }
 
@@ -80,9 +82,10 @@ struct Node {
     is_alive: bool,
     /// The node's incarnation number, which is the number of times that it has started.
     incarnation: u64,
-    /// Until this time the node is paused: its gossip timer does not fire, and messages to it queue up.
+    /// The node is paused until this time: its gossip timer does not fire, and messages to it queue up.
     paused_until_us: u64,
-    /// The node's side of a network partition.
+    /// The side of a network partition that the node is on: 0 or 1. Only nodes on the same side can exchange
+    /// messages.
     side: u8,
     sent_bytes: u64,
 }
@@ -106,12 +109,14 @@ pub(crate) struct World {
     /// peer down are recorded.
     pub(crate) verdicts: Vec<Verdict>,
     pub(crate) longest_message_bytes: usize,
+    /// The changes that [`World::change_state`] has made.
     changes: Vec<StateChange>,
+    /// A buffer for the effects of one event, kept only to reuse its allocation.
     effects: Vec<GossipEffect>,
 }
 
 impl World {
-    /// Creates `count` nodes that start within one gossip interval and initially know nothing about each
+    /// Creates `node_count` nodes that start within one gossip interval and initially know nothing about each
     /// other except what the topology says.
     pub(crate) fn new(count: usize, seed: u64, settings: GossipSettings) -> World {
         let mut rng = fastrand::Rng::with_seed(seed);
@@ -154,7 +159,7 @@ impl World {
         self.now_us
     }
 
-    /// A random node.
+    /// The index of a random node.
     pub(crate) fn random_node(&mut self) -> usize {
         let count = self.nodes.len();
         self.rng.usize(..count)

@@ -13,7 +13,7 @@ const STATES_MAX: usize = 55_000_000;
 /// The result of exploring a model.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// No read misses the write in any reachable state. `states` is the number of those states.
+    /// No read misses the write in any reachable state. `state_count` is the number of those states.
     Safe { states: usize },
     /// No read misses the write in the first [`STATES_MAX`] states, but the model has more states, which were
     /// not explored.
@@ -26,8 +26,9 @@ pub(crate) enum Outcome {
 /// or until it reaches a state that was already visited.
 pub(crate) fn explore(model: &Model) -> Outcome {
     let mut seen: HashSet<u128, BuildHasherDefault<PackedHasher>> = HashSet::from_iter([START.packed()]);
-    // The stack of states to expand, each with the event that led to it and the length of `path` before that
-    // event. `path` is the sequence of events from the start to the current state.
+    // `path` is the sequence of events from the start to the current state. `stack` holds the states whose
+    // successors have yet to be explored. Each state is stored with the event that led to it, and with the
+    // length that `path` had before that event.
     let mut stack = vec![(START, None, 0)];
     let mut path = Vec::new();
     let mut next = Vec::new();

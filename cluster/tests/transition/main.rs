@@ -2,18 +2,18 @@
 //! already been acknowledged, or whose value an earlier read has returned.
 //!
 //! **Modeled**: one key, one transition from its old owners to its new owners, and one write and two reads at
-//! QUORUM. The write may stop at any point. The first read may return the written value before the write is
-//! acknowledged. The second read starts after the write was acknowledged or the first read returned its
-//! value, and must find that value. A transition advances in *steps* (`Step` in `state.rs`): `Streaming`,
-//! `Bridge`, and finally `Completed` or `Canceled`. Each coordinator may be partitioned or frozen, and so may
-//! believe that any earlier step is still the current one. The following events can happen in any order: old
-//! owners are fenced, owners run anti-entropy, former owners delete the key, and the transition is canceled.
+//! QUORUM. The write's coordinator may fail at any point. The first read may return the written value before
+//! the write is acknowledged. The second read starts after the write was acknowledged or the first read
+//! returned its value, and must find that value. A transition advances in *steps* (`Step` in `state.rs`):
+//! `Streaming`, `Bridge`, and finally `Completed` or `Canceled`. Each coordinator may be partitioned or
+//! frozen, so its latest known step may be any earlier step. The following events can happen in any order:
+//! old owners are fenced, owners run anti-entropy, former owners delete the key, and the transition is
+//! canceled. A *fenced* node no longer replies to coordinators that have not learned of the step `Bridge`.
 //! Quorums are evaluated by the same `Quorum` type that the server uses.
 //!
 //! **Not modeled**: how Paxos decides the steps (in the model, each decision is a single event), fallbacks
 //! and hints, the consistency levels ONE and ALL, read-modify-writes, a second transition, and the details of
-//! how a node sets its fence. In the model, setting a fence is a single event, after which the node no longer
-//! replies to coordinators that have not learned of the step `Bridge`.
+//! how a node sets its fence. In the model, setting a fence is a single event.
 //!
 //! **Result**: for the transitions below, the rules (`rules.rs`) are safe in every reachable state. To show
 //! that the model can detect faults, each safety rule is removed in turn (`PlantedBug` in `state.rs`), and
@@ -32,8 +32,8 @@ use state::PlantedBug;
 /// Checks all states of a transition from the owners `old` to the owners `new`, in which the owners
 /// `dead_owners` have been declared dead. Each letter in these strings names one node.
 ///
-/// Also asserts that the number of reachable states is `states`. Otherwise, a mistake in the rules that
-/// prevented some event from ever happening could make the check pass without testing that event.
+/// Also asserts that the number of reachable states is `expected_state_count`. Otherwise, a mistake in the
+/// rules that prevented some event from ever happening could make the check pass without testing that event.
 fn assert_safe(old: &str, new: &str, dead_owners: &str, states: usize) {
     let outcome = explore(&Model::new(old, new, dead_owners, None));
     assert_eq!(outcome, Outcome::Safe { states }, "{old} to {new}, declared dead: {dead_owners:?}");

@@ -17,7 +17,8 @@ pub(crate) struct Model {
     bug: Option<PlantedBug>,
     old_quorum: Quorum,
     new_quorum: Quorum,
-    /// The old owners with which a new owner must complete anti-entropy before the transition can complete.
+    /// The quorum of old owners (*sources*) with which a new owner must finish anti-entropy before the
+    /// transition can complete.
     sources: Quorum,
 }
 
@@ -27,6 +28,7 @@ impl Model {
         let majority = |owners: NodeSet| Consistency::Quorum.needed(owners.count());
         // Any set of `sources_needed` old owners intersects every majority of the old owners.
         let sources_needed = old.count() - majority(old) + 1;
+        // The sources must also include every old owner that loses the key, unless it was declared dead.
         let leaving = old.without(new | dead_owners);
         let sources = if bug == Some(PlantedBug::OneSourceFewer) {
             Quorum::of(old.0, sources_needed - 1)
@@ -41,7 +43,8 @@ impl Model {
         self.bug == Some(bug)
     }
 
-    /// Appends every event that can happen in `state`, with its successor state, to `next`.
+    /// Appends every event that can happen in `state`, with the state that the event leads to, to
+    /// `successors`.
     pub(crate) fn events(&self, state: &State, next: &mut Vec<(Event, State)>) {
         self.decide(state, next);
         self.anti_entropy(state, next);
@@ -108,8 +111,8 @@ impl Model {
         // Until the step `Completed`, every request needs a quorum of the old owners, and that alone ensures
         // that reads find the write. After a cancellation, the nodes that would have become owners can
         // therefore delete the key and still reply to later requests. After a completed transition, in
-        // contrast, a former owner that has deleted the key must reject coordinators that still consider it
-        // an owner.
+        // contrast, a former owner that has deleted the key must reject requests from coordinators that have
+        // not learned of the step `Completed`.
         let (former_owners, rejects_requests) = match state.step {
             Step::Streaming | Step::Bridge => return,
             Step::Completed => (self.old.without(self.new), true),
@@ -124,9 +127,9 @@ impl Model {
         }
     }
 
-    /// The steps that a coordinator may believe to be current: the current step and all earlier ones.
-    /// `Completed` is declared before `Canceled`, but is excluded if the transition was canceled, because it
-    /// was then never decided.
+    /// The steps that can be a coordinator's *view*, which is the latest step that it knows of. These are the
+    /// current step and all earlier ones. `Completed` sorts before `Canceled` in `Step`, but a canceled
+    /// transition never went through `Completed`, so that step is excluded after a cancellation.
     fn possible_views(state: &State) -> impl Iterator<Item = Step> {
         let latest = state.step;
         [Step::Streaming, Step::Bridge, Step::Completed, Step::Canceled]
@@ -140,9 +143,9 @@ impl Model {
         !(state.fenced.contains(node) && view < Step::Bridge || deleted && view < Step::Completed)
     }
 
-    /// The quorum for a request whose coordinator believes that the current step is `view`. If
-    /// `old_owners_suffice` is `true` (a deliberate bug, see `PlantedBug`), a request in the step `Bridge`
-    /// needs only a quorum of the old owners.
+    /// The quorum for a request from a coordinator whose latest known step is `view`. If `old_owners_suffice`
+    /// is `true` (a deliberate bug, see `PlantedBug`), a request in the step `Bridge` needs only a quorum of
+    /// the old owners.
     fn quorum_for(&self, view: Step, old_owners_suffice: bool) -> Quorum {
         match view {
             Step::Bridge if !old_owners_suffice => self.old_quorum.joint_with(self.new_quorum),

@@ -91,13 +91,14 @@ pub(crate) enum Write {
 pub(crate) enum Read {
     Unsent,
     /// `view` is the latest step that the read's coordinator knows of. Of the nodes in `responded`, those in
-    /// `holding` had the row, and those in `repaired` received it by read repair.
+    /// `holders` had the row, and those in `repaired` received it by read repair.
     Running {
         view: Step,
         responded: NodeSet,
         holding: NodeSet,
         repaired: NodeSet,
     },
+    /// The read has ended with a result that the protocol allows.
     Ended,
     /// The second read ended without the row, which is the violation that the model checker searches for.
     Missed,
@@ -120,6 +121,7 @@ pub(crate) struct State {
     pub(crate) read: Read,
 }
 
+/// The state before any event.
 pub(crate) const START: State = State {
     step: Step::Streaming,
     holding: NodeSet(0),
@@ -131,8 +133,8 @@ pub(crate) const START: State = State {
 };
 
 impl State {
-    /// Packs the state into 16 bytes, because the search keeps millions of states in memory. Different states
-    /// give different results.
+    /// Packs the state into 16 bytes, because the search keeps millions of states in memory. No two states
+    /// have the same packed form.
     pub(crate) fn packed(&self) -> u128 {
         let [a, b, c, d, e] = self.synced_with.map(|nodes| nodes.0);
         let [write, acked] = match self.write {
@@ -190,7 +192,7 @@ pub(crate) enum Event {
 /// A deliberate bug, which the search must find. Each variant removes one rule of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PlantedBug {
-    /// Owners run anti-entropy before the old owners are fenced.
+    /// The old owners are never fenced, and the new owners run anti-entropy with them anyway.
     NoFences,
     /// In the step `Bridge`, a read is sent to all owners, but needs only a quorum of the old owners.
     BridgeReadsNeedOnlyOldQuorum,

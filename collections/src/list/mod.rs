@@ -179,9 +179,8 @@ fn lrem(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Collec
     Ok(CollectionReply::count(removed))
 }
 
-/// `LPOS key element [RANK rank] [COUNT count] [MAXLEN
-/// length]`: returns the index of an occurrence of `element` or, with `COUNT`, the indexes of several
-/// occurrences.
+/// `LPOS key element [RANK rank] [COUNT count] [MAXLEN length]`: returns the index of an occurrence of
+/// `element` or, with `COUNT`, the indexes of several occurrences.
 fn lpos(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let Some((element, options)) = args.split_first() else { return Err(CollectionError::SYNTAX) };
     let (mut start_rank, mut count, mut max_len) = (1, None, 0);

@@ -5,14 +5,20 @@ use crate::{CollectionError, CollectionReply, KeyWriteSet};
 
 use super::KIND;
 
-/// The flags of `ZADD`.
+/// The flags of `ZADD`, named as in Redis.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Options {
+    /// Only add new members.
     pub(crate) nx: bool,
+    /// Only update existing members.
     pub(crate) xx: bool,
+    /// Update a member only if its new score is greater than its current score.
     pub(crate) gt: bool,
+    /// Update a member only if its new score is less than its current score.
     pub(crate) lt: bool,
+    /// Count updated members in the reply, in addition to added members.
     pub(crate) ch: bool,
+    /// Add the given score to the member's current score.
     pub(crate) incr: bool,
 }
 

@@ -55,9 +55,9 @@ enum Operation {
     Difference,
 }
 
-/// Finds the keys of a command whose arguments begin with `[destination] numkeys key …`. `name` is the
-/// command's name, for error messages. `destination` is the position of the destination key, if the command
-/// has one.
+/// Finds the keys of a command whose arguments begin with `[destination] numkeys key …`. `command_name` is
+/// used only in an error message. `destination` is the position of the destination key, if the command has
+/// one.
 fn keys(args: &[&[u8]], name: &str, destination: Option<usize>) -> Result<KeyPositions, CollectionError> {
     let first = destination.map_or(1, |at| at + 2);
     let numkeys = integer(args.get(first - 1).ok_or(CollectionError::SYNTAX)?)?;
@@ -118,13 +118,14 @@ pub(crate) fn store_as_sorted_set<'a>(members: impl Iterator<Item = Scored<'a>>)
     )
 }
 
+/// Interprets each of `keys` as a sorted set or a set. Fails if a key holds another type.
 fn sources(keys: &[KeyWriteSet]) -> Result<Vec<Source<'_>>, CollectionError> {
     keys.iter().map(|key| Source::new(key, &[KIND, ElementKind::Set])).collect()
 }
 
 /// Parses `options`, and applies `operation` to `keys`. Returns the resulting members with their scores, in
-/// no particular order, and whether `WITHSCORES` was given. That option is accepted only if `allows_scores`
-/// is true.
+/// no particular order, and whether `WITHSCORES` was given. That option is accepted only if
+/// `allows_withscores` is true.
 fn combine<'a>(
     keys: &'a [KeyWriteSet],
     mut options: &[&[u8]],
@@ -187,6 +188,7 @@ fn nan_to_zero(score: f64) -> f64 {
     if score.is_nan() { 0.0 } else { score }
 }
 
+/// The score of `member`, which is 1 for a member of an unsorted set.
 fn score_of(member: &Element) -> f64 {
     if member.id.kind == ElementKind::Set { 1.0 } else { member.score() }
 }

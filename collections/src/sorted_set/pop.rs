@@ -5,8 +5,8 @@ use crate::{CollectionError, CollectionReply, End, KeyWriteSet, args};
 
 use super::{KIND, members_reply, scored};
 
-/// `ZPOPMIN key [count]`: removes and returns the members with the lowest scores. If `is_max` is true, the
-/// command is `ZPOPMAX`, which takes the members with the highest scores instead.
+/// `ZPOPMIN key [count]`: removes and returns the members with the lowest scores. If `is_zpopmax` is true,
+/// the command is `ZPOPMAX`, which takes the members with the highest scores instead.
 pub(super) fn pop(
     key: &mut KeyWriteSet,
     args: &[&[u8]],

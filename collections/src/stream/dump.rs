@@ -32,9 +32,9 @@ fn group_to_rdb(key: &KeyWriteSet, group: &Group) -> rdb::ConsumerGroup {
         consumers.iter().map(|consumer| consumer.name.clone()).zip(0..).collect();
     let pending = group.all_pending(key, Id::ZERO).map(|pending| {
         let consumer = *indexes.entry(pending.consumer).or_insert_with_key(|name| {
-            // The entry's consumer does not exist, because one side of a network partition deleted the
-            // consumer while the other side delivered the entry to it. In an RDB file, every pending entry
-            // needs a consumer, so recreate the consumer.
+            // The pending entry's consumer no longer exists. This happens if one side of a network partition
+            // deleted the consumer while the other side delivered the entry to that consumer. In an RDB file,
+            // every pending entry needs a consumer, so recreate the consumer.
             consumers.push(Consumer { name: name.clone(), seen_ms: pending.delivered_ms, active_ms: None });
             consumers.len() - 1
         });

@@ -6,10 +6,10 @@
 //! position in the key's preference list of the node that added the entry). If the group has already read a
 //! higher ID of the same rank, it would skip the late entry forever.
 //!
-//! To prevent that, a primary switches to a new [actor ID](crate::actor), the number that identifies its
-//! writes, after such an `XADD` and on each restart. The first `XADD` under a new actor ID records a gap: the
-//! range between the last entry ID that was added under the same primary rank and the new entry's ID.
-//! Consumer groups search the gaps for entries that they have not delivered.
+//! Gaps let the group find such entries. A primary identifies its writes by an [actor ID](crate::actor),
+//! which it changes after every `XADD` with an unknown outcome and on every restart. The first `XADD` under a
+//! new actor ID records a gap: the range between the last entry ID that was added under the same primary rank
+//! and the new entry's ID. Consumer groups search the gaps for entries that they have not delivered.
 
 use gyre_storage::{Element, ElementKind, varint};
 
@@ -20,8 +20,9 @@ use crate::KeyWriteSet;
 
 /// Maximum number of gaps that are kept for each primary rank. The oldest gaps are dropped first.
 const GAPS_MAX: usize = 16;
-/// Maximum number of entries that are examined in each gap, beginning at the start of the gap. A late entry
-/// was added soon after the entry at which the gap starts, so the rest of the gap need not be searched.
+/// Maximum number of entries that are examined in each gap, beginning at the start of the gap. The `XADD` of
+/// a late entry ran soon after that of the entry at which the gap starts, so the late entry's ID is near the
+/// start of the gap.
 const SEARCHED_ENTRIES_MAX: usize = 16;
 
 /// The gaps of `rank`, each as a pair of exclusive bounds. They are stored in one element, whose value begins
@@ -32,9 +33,9 @@ fn gaps(key: &KeyWriteSet, rank: u8) -> Vec<(Id, Id)> {
     std::iter::from_fn(|| (!reader.0.is_empty()).then(|| (reader.id(), reader.id()))).collect()
 }
 
-/// Records a gap that ends at `id`, unless the previous entry of this node's primary rank was added under the
-/// current actor ID. Call this function before adding the entry `id`. `last` is the ID of that previous
-/// entry.
+/// Records a gap from `previous_id` to `new_id`. `previous_id` is the ID of the last entry that was added
+/// under this node's primary rank. Does nothing if that entry was added under the current actor ID. Call this
+/// function before adding the entry `new_id`.
 pub(super) fn record_gap(key: &mut KeyWriteSet, last: Id, id: Id) {
     let (rank, element_id) = (key.primary_rank(), gaps_element_id(key.primary_rank()));
     if key.get_by_id(element_id).is_some_and(|element| Reader(element.value()).number() == key.actor()) {

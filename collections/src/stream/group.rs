@@ -69,7 +69,7 @@ pub(super) fn create(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
     }
     let mut group = Group::new(name);
     // Remove anything that remains of an earlier group with this name. If one side of a network partition
-    // destroyed that group, the other side may have added pending entries to it in the meantime.
+    // destroyed that group, the other side may have added pending entries to the group in the meantime.
     group.remove(key);
     group.set_start(key, start);
     group.entries_read = options.entries_read;

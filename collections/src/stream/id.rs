@@ -32,12 +32,12 @@ impl Id {
         self.0.checked_add(1).map(Id)
     }
 
-    /// Generates an ID greater than `last`. `rank` is the *primary rank* of the node that adds the entry: its
-    /// position in the key's preference list.
+    /// Generates an ID greater than `last_id`, or returns `None` if there is none. `rank` is the *primary
+    /// rank* of the node that adds the entry: its position in the key's preference list.
     ///
     /// Each primary rank has its own range of 2^32 sequence numbers in each millisecond, so two primaries on
     /// different sides of a partition never generate the same ID. If `now` is not later than the time of
-    /// `last`, the new ID keeps that time and gets a higher sequence number from the rank's range. If the
+    /// `last_id`, the new ID keeps that time and gets a higher sequence number from the rank's range. If the
     /// range has no higher sequence number, the new ID uses the next millisecond instead.
     pub(super) fn generate(last: Id, now: UnixMillis, rank: u8) -> Option<Id> {
         let (ms, sequence) = last.parts();
@@ -52,7 +52,7 @@ impl Id {
         }
     }
 
-    /// Generates an ID that has the time `ms` and is greater than `last`. Returns `None` if no such ID
+    /// Generates an ID that has the time `ms` and is greater than `last_id`. Returns `None` if no such ID
     /// exists.
     pub(super) fn generate_in_ms(last: Id, ms: u64, rank: u8) -> Option<Id> {
         let (last_ms, sequence) = last.parts();
@@ -117,10 +117,11 @@ impl Id {
 /// The ID argument of `XADD`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RequestedId {
-    /// `*`
+    /// `*`: the server chooses the whole ID.
     Auto,
-    /// `ms-*`
+    /// `ms-*`: the client gives the time in milliseconds, and the server chooses the sequence number.
     AutoSequence(u64),
+    /// `ms-sequence` or `ms`: the client gives the whole ID.
     Explicit(Id),
 }
 

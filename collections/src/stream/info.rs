@@ -19,7 +19,9 @@ const FULL_COUNT_DEFAULT: usize = 10;
 /// The statistics of a stream from which a consumer group's `entries-read` and `lag` are computed. As in
 /// Redis, these two values may be unknown if `XDEL` has deleted entries from the middle of the stream.
 pub(super) struct StreamStats {
+    /// The stream's last ID, highest deleted ID and number of entries added.
     head: Head,
+    /// The number of entries that the stream currently has.
     length: u64,
     /// The ID of the first entry, or `0-0` if the stream is empty.
     first: Id,
@@ -62,7 +64,7 @@ impl StreamStats {
         }
     }
 
-    /// The group's `lag`, which is the number of entries that it has yet to read, or nil if that is unknown.
+    /// The group's `lag`: the number of entries that the group has not read yet, or nil if that is unknown.
     fn lag(&self, group: &Group) -> CollectionReply {
         let entries_read = match group.entries_read {
             _ if self.head.entries_added == 0 => Some(0),
@@ -108,8 +110,8 @@ pub(super) fn stream(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
         _ => return Err(CollectionError::INVALID_OPTIONS),
     };
     let (stats, groups) = (StreamStats::of(key), Group::all(key));
-    // Gyre has no radix tree. The two `radix-tree-*` fields are derived from the number of blocks in which
-    // Redis would store the entries.
+    // Redis stores entries in blocks that a radix tree indexes. Gyre has no such tree, so it derives the two
+    // `radix-tree-*` fields from the number of blocks that Redis would use.
     let blocks = trim::block_count(key);
     let mut fields = vec![
         ("length", CollectionReply::count(key.len(ElementKind::StreamEntry))),

@@ -1,7 +1,8 @@
 //! Stream commands.
 //!
 //! Each stream entry is stored as one element of the key, with the entry's ID as its element ID. [`state`]
-//! describes how the stream's metadata is stored.
+//! describes how the stream's metadata is stored. The last ID, the highest deleted ID and the number of
+//! entries added are together called the stream's *head* ([`Head`]).
 //!
 //! A handler's `args` normally omit the key's name. For `XGROUP`, `XINFO`, `XREADGROUP`, `XPENDING`, `XCLAIM`
 //! and `XAUTOCLAIM`, however, `args` begins with the key's name, because some of their error messages include
@@ -9,6 +10,7 @@
 //!
 //! During a network partition, two nodes may act as a stream's primary. Their writes are distinguished by
 //! *primary rank*: the writing node's position in the key's preference list ([`KeyWriteSet::primary_rank`]).
+//! Each primary rank has its own head.
 
 mod dump;
 mod entry;
@@ -91,8 +93,8 @@ fn xadd(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Collec
         return Ok(CollectionReply::Nil);
     }
     // Read the stream's last ID and entry count before the first write. Reading them requires iterating over
-    // the key's elements. Once `key` has uncommitted changes, it can iterate only by first making an
-    // expensive copy of those elements.
+    // the key's elements, and once `key` has uncommitted changes, iterating requires an expensive copy of
+    // those elements.
     let (Head { last_id: last, entries_added: added, .. }, rank) = (Head::aggregate(key), key.primary_rank());
     if last == Id::MAX {
         return Err(CollectionError::text(
@@ -250,6 +252,8 @@ fn xsetid(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Coll
     (0..=SHARED_RANK).for_each(|rank| gaps::clear(key, rank));
     ranks_to_lower.into_iter().for_each(|rank| Head::update(key, rank, |head| head.last_id = id));
     Head::update(key, key.primary_rank(), |head| {
+        // The stream's number of entries added is the sum over all primary ranks, so this rank stores the
+        // requested number minus what the other ranks have counted.
         let added_by_others = current.entries_added.wrapping_sub(head.entries_added);
         *head = Head {
             last_id: id,

@@ -25,7 +25,7 @@ pub(super) fn xack(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionRe
     Ok(CollectionReply::count(ids.into_iter().filter(|id| group.acknowledge(key, *id)).count()))
 }
 
-/// Looks up `group`. `key_name` is used only in the error message.
+/// Looks up the consumer group named `group`. `key_name` is used only in the error message.
 fn find(key: &KeyWriteSet, key_name: &[u8], group: &[u8]) -> Result<Group, CollectionError> {
     check_stream(key)?;
     Group::find(key, group).ok_or_else(|| {
@@ -127,9 +127,9 @@ struct ClaimOptions {
     retry_count: Option<u64>,
     /// `FORCE`: claim an entry even if it is not pending.
     is_forced: bool,
-    /// `JUSTID`: reply with only the entry's ID, and do not increment its delivery count.
+    /// `JUSTID`: reply with only the entry's ID, and do not increment the entry's delivery count.
     is_just_id: bool,
-    /// `LASTID`: if the group's last delivered ID is lower than this ID, it is raised to this ID.
+    /// `LASTID`: raise the group's last delivered ID to at least this ID.
     last_id: Id,
 }
 
@@ -260,6 +260,7 @@ pub(super) fn xclaim(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
     for id in ids {
         let pending = group.pending(key, id);
         if key.get_by_id(element_id(id)).is_none() {
+            // The entry has been deleted from the stream, so remove it from the pending entries too.
             group.acknowledge(key, id);
             continue;
         }

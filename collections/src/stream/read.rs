@@ -13,8 +13,9 @@ use crate::args::{integer, is};
 use crate::limits::{check_stream_name, pending_entries_max};
 use crate::{CollectionError, CollectionReply, KeyWriteSet};
 
-/// A read that returns no entries updates the consumer's `seen-time` only if the stored time is at least this
-/// old. A consumer that polls an idle stream therefore rarely causes a write.
+/// A read that returns no entries updates the consumer's `seen-time` (the time of its last request) only if
+/// the stored time is at least this old. A consumer that polls an idle stream therefore rarely causes a
+/// write.
 const SEEN_UPDATE_INTERVAL_MS: u64 = 1_000;
 
 /// The parsed arguments of `XREAD` or `XREADGROUP`.
@@ -26,7 +27,7 @@ pub struct StreamReadRequest<'a> {
     pub block_ms: Option<u64>,
     /// Maximum number of entries per stream; 0 means no limit.
     pub count: usize,
-    /// `NOACK`: delivered entries count as acknowledged.
+    /// `NOACK`: delivered entries count as acknowledged, so they do not become pending.
     pub is_noack: bool,
     /// For each stream, its key and the argument that says where to start reading: an ID, `$` or `>`.
     pub streams: Vec<(&'a [u8], &'a [u8])>,
@@ -203,7 +204,8 @@ pub(super) fn xreadgroup(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collec
 /// Returns up to `count` entries that are new to the group, and advances the group past them.
 ///
 /// The group has one *cursor* for each primary rank (the position in the key's preference list of the node
-/// that added an entry). An entry is new if its ID is above the cursor of its rank. See [`Group::cursors`].
+/// that added an entry). An entry is new if its ID is above the cursor of its rank (see [`Group::cursors`]),
+/// or if it reached this node only after the cursor had passed its ID (see [`gaps`]).
 fn deliver(key: &mut KeyWriteSet, group: &mut Group, count: usize) -> Vec<(Id, CollectionReply)> {
     let cursors = group.cursors(key);
     let cursor_of = |rank: u8| {

@@ -2,10 +2,12 @@
 //!
 //! The ID of such an element has four fields, starting at the highest bit: the number of a consumer group (42
 //! bits), a section within that group (2 bits), an item within that section (80 bits) and a *primary rank* (4
-//! bits). The primary rank is the position of the writing node in the key's preference list. In the table's
-//! rank column, "writer's" means that the ID contains the rank of the node that wrote the element, so
-//! primaries of different ranks write different elements. "Shared" means that all primaries write the same
-//! element, whose ID contains [`SHARED_RANK`].
+//! bits). The primary rank is the position of the writing node in the key's preference list.
+//!
+//! In the rank column of the table below, "writer's" means that the ID contains the rank of the node that
+//! wrote the element, so primaries of different ranks write different elements. "Shared" means that all
+//! primaries write the same element, whose ID contains [`SHARED_RANK`]. The last two columns show the
+//! element's content: a name, which may be empty, and a value.
 //!
 //! | element | group | section | item | rank | name | value |
 //! |---|---|---|---|---|---|---|
@@ -140,15 +142,16 @@ pub(super) struct Group {
     /// The position that a client has set, for example with `XGROUP CREATE` or `XGROUP SETID`. Only entries
     /// with higher IDs are delivered.
     pub(super) start: Id,
-    /// The last ID delivered.
+    /// The highest ID that has been delivered to the group, or `start_id` if there has been no delivery since
+    /// `start_id` was set.
     pub(super) last_delivered_id: Id,
     /// The `entries-read` counter: the number of entries with IDs up to `last_delivered_id` that have ever
     /// been added to the stream. `None` if that number is unknown.
     pub(super) entries_read: Option<u64>,
-    /// For each primary rank, the ID up to which the group has scanned that rank's entries. Usually this is
-    /// the `last_id` that the rank's [`Head`] had at the time of the scan. If that `last_id` has changed
-    /// since the scan, a primary of that rank may have added entries on the other side of a network
-    /// partition. Those entries have not been delivered, even though their IDs may be lower than
+    /// For each primary rank, the ID up to which the group has scanned that rank's entries for ones to
+    /// deliver. Usually this is the `last_id` that the rank's [`Head`] had at the time of the scan. If that
+    /// `last_id` has changed since the scan, a primary of that rank may have added entries on the other side
+    /// of a network partition. Those entries have not been delivered, even though their IDs may be lower than
     /// `last_delivered_id`.
     scanned_ids: Vec<(u8, Id)>,
     /// The IDs of the late entries that have been delivered, which are kept so that those entries are not
@@ -162,7 +165,7 @@ impl Group {
         hash(name, 42).max(1)
     }
 
-    /// A new group named `name`. Set its start with [`Group::set_start`].
+    /// A new group named `name`. Set its start position with [`Group::set_start`].
     pub(super) fn new(name: &[u8]) -> Group {
         let number = Group::number(name);
         Group {
@@ -249,7 +252,7 @@ impl Group {
         key.remove_all(owned);
     }
 
-    /// Positions the group so that exactly the entries after `start` are delivered.
+    /// Positions the group so that exactly the entries after `start_id` are delivered.
     pub(super) fn set_start(&mut self, key: &KeyWriteSet, start: Id) {
         (self.start, self.last_delivered_id) = (start, start);
         self.delivered_late_ids.clear();
@@ -282,13 +285,13 @@ impl Group {
     }
 
     /// Records that a read which started at `cursors` (from [`Group::cursors`]) has delivered all entries up
-    /// to and including `end`. `has_more` is true if the read stopped because it reached its `COUNT`, so that
-    /// undelivered entries may remain.
+    /// to and including `end_id`. `has_more` is true if the read stopped because it reached its `COUNT`, so
+    /// that undelivered entries may remain.
     pub(super) fn advance(&mut self, key: &KeyWriteSet, cursors: &[(u8, Id)], end: Id, has_more: bool) {
         if has_more && end < self.last_delivered_id {
             // This read reached its `COUNT` while it was still catching up on entries below
             // `last_delivered_id`. Advance the cursors that are below `last_delivered_id` only as far as
-            // `end`, so that the next read continues from there.
+            // `end_id`, so that the next read continues from there.
             let lagging = cursors.iter().filter(|(_, cursor)| *cursor < self.last_delivered_id);
             let lagging: Vec<(u8, Id)> = lagging.map(|(rank, cursor)| (*rank, end.max(*cursor))).collect();
             self.scanned_ids.retain(|(rank, _)| lagging.iter().all(|(other_rank, _)| other_rank != rank));
@@ -306,7 +309,8 @@ pub(super) struct Consumer {
     pub(super) name: Vec<u8>,
     /// The time of the consumer's last request, as a Unix time in milliseconds.
     pub(super) seen_ms: u64,
-    /// The time at which the consumer last received an entry, or `None` if it has received none.
+    /// The Unix time in milliseconds at which the consumer last received an entry, or `None` if it has
+    /// received none.
     pub(super) active_ms: Option<u64>,
 }
 
@@ -357,7 +361,9 @@ impl Consumer {
 /// A pending entry: an entry that has been delivered to a consumer, but not yet acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Pending {
+    /// The ID of the stream entry.
     pub(super) id: Id,
+    /// The ID of the element in which this pending entry is stored.
     element_id: ElementId,
     /// The last delivery time, as a Unix time in milliseconds.
     pub(super) delivered_ms: u64,
@@ -409,7 +415,7 @@ impl Group {
     }
 
     /// Creates a pending entry which records that the entry `id` is now being delivered for the first time,
-    /// to `consumer`. The caller must store it with [`Pending::write`].
+    /// to `consumer`. The caller must store it with [`PendingEntry::write`].
     pub(super) fn new_pending(&self, key: &KeyWriteSet, id: Id, consumer: &[u8]) -> Pending {
         let element_id = self.pending_element_id(id, key.primary_rank());
         Pending { id, element_id, delivered_ms: key.now().0, delivery_count: 1, consumer: consumer.to_vec() }
@@ -432,7 +438,7 @@ impl Group {
         existed
     }
 
-    /// Iterates over the pending entries whose IDs are `start` or higher, in ascending order of ID.
+    /// Iterates over the pending entries whose IDs are `start_id` or higher, in ascending order of ID.
     pub(super) fn all_pending<'a>(
         &self,
         key: &'a KeyWriteSet,
@@ -488,7 +494,7 @@ mod tests {
 
     /// `entries_read` is stored incremented by one, with 0 meaning unknown, so `u64::MAX` cannot be stored.
     #[test]
-    fn the_group_with_the_highest_number_is_listed_once_and_a_maximal_entries_read_becomes_unknown() {
+    fn the_highest_numbered_group_is_listed_once_and_a_read_counter_of_u64_max_is_stored_as_unknown() {
         let mut key = empty_write_set(1);
         let group =
             Group { number: u128::MAX >> GROUP_SHIFT, entries_read: Some(u64::MAX), ..Group::new(b"last") };

@@ -148,9 +148,9 @@ fn ids(reply: &CollectionReply) -> Vec<Vec<u8>> {
 
 proptest! {
     /// Two nodes act as the stream's primary, either in turn or, as during a partition, at the same time.
-    /// Each step picks a side, and a number that selects the action: add entries (0 to 3), read new entries
-    /// (4 to 7), acknowledge pending entries (8), acknowledge and delete them (9), or merge the two sides (10
-    /// and 11).
+    /// Each step consists of a side and a number that selects the action: add entries (0 to 3), read new
+    /// entries (4 to 7), acknowledge pending entries (8), acknowledge and delete them (9), or merge the two
+    /// sides (10 and 11).
     #[test]
     fn every_entry_is_delivered_to_the_group_and_none_is_lost_in_a_partition(
         steps in prop::collection::vec((0usize..2, 0u8..12), 0..300), has_explicit_ids in any::<bool>()
@@ -165,7 +165,7 @@ proptest! {
         for (clock, (side, step)) in (2u64..).step_by(32).zip(steps) {
             match step {
                 0..4 => {
-                    // Clients on both sides may supply explicit IDs.
+                    // With `has_explicit_ids`, the clients on both sides choose the entry IDs themselves.
                     for clock in clock..clock + 5 {
                         let id = if has_explicit_ids { format!("{clock}-1") } else { "*".to_owned() };
                         let added_now = sides[side].run(clock, &format!("xadd {id} a b")).0;
@@ -256,6 +256,7 @@ proptest! {
             }
             log.push((side, clock, sides[side].run(clock, line).1));
         }
+        // `Side::apply` takes the node ID in a change's version from `rank`, so set it to the writer's rank.
         let apply = |all: &mut Side, (side, clock, patch): &(usize, u64, Vec<u8>)| {
             all.rank = *side;
             all.apply(*clock, patch);
@@ -293,6 +294,7 @@ fn an_entry_that_arrives_after_newer_entries_from_the_same_primary_is_delivered_
     }
 }
 
+/// Sorts entry IDs, given as text, in numeric order.
 fn sorted<'a>(ids: impl Iterator<Item = &'a Vec<u8>>) -> Vec<Vec<u8>> {
     let number = |id: &Vec<u8>| {
         let text = String::from_utf8(id.clone()).unwrap();

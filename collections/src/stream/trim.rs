@@ -85,8 +85,8 @@ impl Options {
         Ok(Some(rest))
     }
 
-    /// Validates the parsed options. Returns `None` if they request no trimming. `must_trim` is true for
-    /// `XTRIM`, which requires `MAXLEN` or `MINID`.
+    /// Validates the parsed options. Returns `None` if they request no trimming. `requires_strategy` is true
+    /// for `XTRIM`, which requires `MAXLEN` or `MINID`.
     pub(super) fn finish(self, must_trim: bool) -> Result<Option<Trim>, CollectionError> {
         if self.strategy.is_none() && self.limit.is_some_and(|limit| limit > 0) {
             return Err(CollectionError::text(
@@ -113,8 +113,8 @@ impl Options {
 }
 
 impl Trim {
-    /// Trims the stream, and returns the number of entries removed. `added` is the number of entries that
-    /// have ever been added to the stream.
+    /// Trims the stream, and returns the number of entries removed. `entries_added` is the number of entries
+    /// that have ever been added to the stream.
     pub(super) fn run(self, key: &mut KeyWriteSet, added: u64) -> usize {
         let length = key.len(ElementKind::StreamEntry);
         let surplus = match self.strategy {
@@ -135,16 +135,16 @@ impl Trim {
     }
 }
 
-/// The number of entries that the first block would still hold in Redis, if `added` entries were ever added
-/// to the stream and `length` of them remain.
+/// The number of entries that the first block would still hold in Redis, if the stream has received a total
+/// of `entries_added` entries and `length` of them remain.
 fn first_block_len(added: u64, length: usize) -> usize {
     let removed = added.saturating_sub(length as u64) % ENTRIES_PER_BLOCK as u64;
     ENTRIES_PER_BLOCK - usize::try_from(removed).unwrap_or(0)
 }
 
 /// The number of entries that an approximate trim removes in Redis, which removes only whole blocks.
-/// `surplus` is the most that the trim may remove. `added` and `length` have the same meaning as in
-/// [`first_block_len`].
+/// `removable_count` is the maximum number of entries that the trim may remove. `entries_added` and `length`
+/// have the same meaning as in [`first_block_len`].
 fn entries_in_whole_blocks(added: u64, length: usize, surplus: usize) -> usize {
     let first = first_block_len(added, length);
     match surplus.checked_sub(first) {

@@ -30,9 +30,10 @@ pub(super) struct Overlay {
     outermost_position: BTreeMap<End, Option<u64>>,
     /// `original` with the changes applied. It is built on first use, and kept up to date afterward.
     merged: OnceCell<Elements>,
-    /// For the left and the right side of a list (the positions below and above [`LIST_MIDDLE`]), the
-    /// positions that limit how far a trim watermark can advance. They are computed once and never updated,
-    /// so the overlay must not be changed after the first call to [`Overlay::trim_watermark_for`].
+    /// One entry for each side of a list: the left side is below [`LIST_MIDDLE`], and the right side is above
+    /// it. An entry holds the positions that limit how far a trim watermark can advance on that side. Each
+    /// entry is computed once and never updated, so the overlay must not be changed after the first call to
+    /// [`Overlay::trim_watermark_for`].
     sides: [OnceCell<ListSide>; 2],
 }
 
@@ -104,7 +105,8 @@ impl Overlay {
 
     /// The collection's kind, or `None` if it is empty.
     pub(super) fn kind(&self) -> Option<ElementKind> {
-        // `original` may be a partial copy of a large collection. The elements that it omits count too.
+        // `original` may be a partial copy of a large collection. If that copy omits elements, the collection
+        // is not empty, even if its length here is 0.
         let has_any = |kind: &ElementKind| self.len(*kind) > 0 || self.original.has_omitted(*kind);
         ElementKind::TYPES.into_iter().find(has_any)
     }
@@ -128,7 +130,7 @@ impl Overlay {
         nth(&self.original, kind, end, *removed_from_end)
     }
 
-    /// Finds a trim watermark that can record the removal of the list element `removed`. Returns the
+    /// Finds a trim watermark that can record the removal of the list element `removed_id`. Returns the
     /// watermark's element ID, and the position up to which the watermark trims. Returns `None` if the
     /// removal needs a tombstone instead. See [`Elements::list_watermark_after_pop`].
     pub(super) fn trim_watermark_for(&self, removed: ElementId) -> Option<(ElementId, u64)> {
@@ -151,9 +153,9 @@ impl Overlay {
         outermost_position
     }
 
-    /// The element of `kind` at `index` in `original`. Returns `None` if that element has been removed, or if
-    /// the caller should use [`Overlay::all`] instead, because elements have been added or replaced or
-    /// because the `merged` copy already exists.
+    /// The element of `kind` at `index` in `original`. Returns `None` if that element has been removed. Also
+    /// returns `None` if any elements have been added or replaced, or if the `merged` copy already exists. In
+    /// those two cases, the caller should use [`Overlay::with_changes`] instead.
     pub(super) fn unchanged_original_element(&self, kind: ElementKind, index: usize) -> Option<&Element> {
         let element = self.original.nth(kind, index).filter(|_| self.has_only_unmerged_removals())?;
         (!self.changed.contains_key(&element.id)).then_some(element)

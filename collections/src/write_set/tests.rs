@@ -1,5 +1,5 @@
-//! Tests that a list behaves like a `Vec`, whichever nodes write to it, and that it is stored in few rows.
-//! These tests count each element, each tombstone and each trim watermark as one row.
+//! Tests that a list behaves like a `Vec` regardless of which nodes write to it, and that it is stored in few
+//! rows. These tests count each element, each tombstone and each trim watermark as one row.
 
 use std::collections::BTreeSet;
 
@@ -37,7 +37,7 @@ fn write_set(elements: Elements, now: u64, actor: u64) -> KeyWriteSet {
     KeyWriteSet::new(elements, None, env)
 }
 
-/// Applies the write set to `elements`, and returns the number of rows written.
+/// Applies the write set to `elements` with the timestamp `clock`, and returns the number of rows written.
 fn commit(write_set: KeyWriteSet, elements: &mut Elements, clock: u64) -> usize {
     let patch = write_set.into_patch().into_bytes();
     let rows = Patch::read(&patch, Version::ZERO).unwrap();
@@ -97,8 +97,8 @@ proptest! {
 
 proptest! {
     /// Two nodes act as a list's primary, either in turn or, as during a network partition, at the same time.
-    /// `sides` holds each node's copy of the list. Each step picks a node, an end of the list, and a number
-    /// that selects the action: push (0 to 2), pop (3 to 5), or merge the two copies (6).
+    /// `sides` holds each node's copy of the list. Each step consists of a node, an action and an end of the
+    /// list. The action is a number: push (0 to 2), pop (3 to 5), or merge the two copies (6).
     #[test]
     fn a_pushed_element_remains_until_it_is_popped(
         steps in prop::collection::vec((0usize..2, 0u8..7, any::<bool>()), 0..200), ms_per_command in 0u64..3
@@ -197,8 +197,8 @@ fn repeated_inserts_at_one_position_relabel_few_elements() {
             list.insert(index, &value);
             model.insert(index, value);
             rows += commit(list, &mut elements, 2 + u64::from(number));
-            // The next element is inserted after this one if `step` is 1, before it if `step` is 0, and
-            // alternately before and after it if `step` is 2.
+            // The next element is inserted after this one if `pattern` is 1, before it if `pattern` is 0, and
+            // alternately before and after it if `pattern` is 2.
             index += if step == 2 { (number % 2) as usize } else { step };
         }
         assert_eq!(values(&write_set(elements, 0, 0)), model, "{name}");

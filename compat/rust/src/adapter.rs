@@ -11,7 +11,7 @@ pub enum Reply {
     Int(i64),
     /// A simple string, such as `OK`, or a bulk string.
     Text(Vec<u8>),
-    /// A list of replies.
+    /// An array of replies.
     List(Vec<Reply>),
 }
 
@@ -72,7 +72,7 @@ pub trait Adapter: Sized {
     /// Whether all keys in a pipeline must be in the same slot.
     const PIPELINE_NEEDS_ONE_SLOT: bool = false;
     /// Whether a pipeline returns a separate result for each command even if one command fails. If this is
-    /// false, the whole pipeline returns only that command's error.
+    /// false, a pipeline in which a command fails returns only that command's error.
     const PIPELINE_REPORTS_EACH_ERROR: bool = true;
 
     /// Connects to `address`, and selects the database `db`.
@@ -91,7 +91,8 @@ pub trait Adapter: Sized {
     async fn exists(&mut self, keys: &[String]) -> ReplyResult;
     /// INCR.
     async fn incr(&mut self, key: &str) -> ReplyResult;
-    /// Runs the whole `collections` test case, with the library's typed methods.
+    /// Runs the whole `collections` test case, with the library's typed methods. `job` supplies the key
+    /// names.
     async fn collections(&mut self, job: &Job) -> Result<(), String>;
     /// Sends a raw command. A cluster client routes it by its first key.
     async fn call(&mut self, args: &[&[u8]]) -> ReplyResult;
@@ -99,8 +100,8 @@ pub trait Adapter: Sized {
     async fn pipeline(&mut self, commands: Vec<Vec<String>>) -> Result<Vec<ReplyResult>, String>;
     /// Runs SCAN to completion, and returns the keys that match `pattern`. A cluster client scans every node.
     async fn scan(&mut self, pattern: &str) -> Result<Vec<String>, String>;
-    /// Sends a raw command to the entry node, which is the node to which the client first connected
-    /// (`Job::entry`). It does so even if a cluster client would normally route the command elsewhere.
+    /// Sends a raw command to the entry node, even if a cluster client would normally route the command
+    /// elsewhere. The entry node (`Job::entry`) is the node to which the client first connected.
     async fn call_entry(&mut self, args: &[&str]) -> ReplyResult;
     /// Closes the client.
     async fn close(self) {}

@@ -1,5 +1,6 @@
-//! The `collections` test case: hashes, sets, sorted sets and lists. It tests each library's typed methods
-//! and reply conversions, so it is written once per library instead of using [`crate::adapter::Adapter`].
+//! The `collections` test case: hashes, sets, sorted sets and lists. The case tests each client library's
+//! typed methods and reply conversions, so it is written separately for each library, and does not use
+//! [`crate::adapter::Adapter`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -146,7 +147,7 @@ pub async fn fred(c: &Client, job: &Job) -> CaseResult {
     expect_eq(c.hdel(hash, vec![3, 9]).await, 1, "HDEL")?;
     expect_eq(c.hlen(hash).await, 2, "HLEN")?;
     expect_eq(c.hgetall(hash).await, BTreeMap::from([(1, 10), (2, 25)]), "HGETALL")?;
-    let page = pin!(c.hscan(hash, "*", Some(100))).next().await.ok_or("no page of HSCAN")?;
+    let page = pin!(c.hscan(hash, "*", Some(100))).next().await.ok_or("HSCAN returned no page")?;
     let found = page.map(|mut page| page.take_results().map_or(Value::Null, Value::Map));
     expect_eq(found.and_then(Value::convert), BTreeMap::from([(1, 10), (2, 25)]), "HSCAN")?;
 
@@ -157,7 +158,7 @@ pub async fn fred(c: &Client, job: &Job) -> CaseResult {
     expect_eq(c.sismember(set, 1).await, false, "SISMEMBER after SREM")?;
     expect_eq(c.sadd(set2, vec![3, 4]).await, 2, "SADD")?;
     expect_eq(c.sinter(vec![set, set2]).await, vec![3], "SINTER")?;
-    let page = pin!(c.sscan(set, "*", Some(100))).next().await.ok_or("no page of SSCAN")?;
+    let page = pin!(c.sscan(set, "*", Some(100))).next().await.ok_or("SSCAN returned no page")?;
     let found = page.map(|mut page| page.take_results().map_or(Value::Null, Value::Array));
     expect_eq(found.and_then(Value::convert), BTreeSet::from([2, 3]), "SSCAN")?;
     expect_eq(c.spop(set2, None).await.map(|member: i32| member == 3 || member == 4), true, "SPOP")?;

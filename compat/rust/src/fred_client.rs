@@ -21,7 +21,7 @@ const SCAN_COUNT: u32 = 1000;
 /// A connected client. The const parameters select one of three modes: [`Resp2`], [`Resp3`] or [`Cluster`].
 pub struct Fred<const CLUSTER: bool, const RESP3: bool> {
     client: Client,
-    /// The address of the node that `call_entry` sends its commands to.
+    /// The address of the entry node, which is the node to which the client first connected.
     entry: String,
 }
 
@@ -141,9 +141,9 @@ where
     while let Some(page) = pages.next().await {
         let mut page = page.map_err(text)?;
         for key in page.take_results().into_iter().flatten() {
-            found.push(key.into_string().ok_or("a key that is not UTF-8")?);
+            found.push(key.into_string().ok_or("SCAN returned a key that is not UTF-8")?);
         }
-        page.next();
+        page.next(); // makes fred request the next page
     }
     Ok(found)
 }

@@ -25,13 +25,13 @@ pub struct Job {
 }
 
 impl Job {
-    /// Parses `--name value` pairs and `--flush`. Ignores the options that only the corresponding Python and
-    /// Node.js programs use.
+    /// Parses `--name value` pairs and `--may-flush`. Ignores unknown options, because `compat/run.py` also
+    /// passes options that only the programs for the Python and Node.js clients need.
     pub fn from_arguments(mut arguments: impl Iterator<Item = String>) -> Job {
         let mut job = Job { many: 10_000, ..Job::default() };
         let list = |value: String| value.split(',').map(str::to_owned).collect();
         while let Some(name) = arguments.next() {
-            if name == "--flush" {
+            if name == "--may-flush" {
                 job.flush = true;
                 continue;
             }
@@ -42,7 +42,7 @@ impl Job {
                 "--nodes" => job.nodes = list(value),
                 "--cases" => job.cases = list(value),
                 "--prefix" => job.prefix = value,
-                "--many" => job.many = value.parse().expect("--many must be a number"),
+                "--item-count" => job.many = value.parse().expect("--item-count must be a number"),
                 _ => {}
             }
         }

@@ -82,7 +82,7 @@ impl Adapter for Blocking {
 
     async fn call(&mut self, args: &[&[u8]]) -> ReplyResult {
         if !self.connection.is_open() {
-            // A blocking connection does not reconnect by itself, so replace it, as a pool would.
+            // A blocking connection does not reconnect by itself, so replace it, as a connection pool would.
             self.connection = connect(&self.client)?;
         }
         convert_result(command(args).query(&mut self.connection))

@@ -66,9 +66,9 @@ fn the_parser_reports_how_many_bytes_of_an_incomplete_argument_are_missing() {
     assert_eq!(parse(b"*2\r\n$3\r\nGE"), Ok(Parsed::Incomplete { missing_bytes: 3 }));
 }
 
-/// Parses the incomplete request `first`, overwrites each of its bytes with `junk`, appends `rest`, and
-/// returns the result of parsing again. The junk affects the result only if the parser scans those bytes a
-/// second time.
+/// Parses the incomplete request `prefix`, overwrites each of its bytes with `junk`, appends `suffix`, and
+/// returns the result of parsing again. The junk affects the result only if the parser scans the bytes of
+/// `prefix` a second time.
 fn after_overwriting(first: &[u8], junk: u8, rest: &[u8]) -> Result<Parsed, ProtocolError> {
     let mut parser = Parser::new();
     assert!(matches!(parser.parse(first, &Limits::DEFAULT), Ok(Parsed::Incomplete { .. })));

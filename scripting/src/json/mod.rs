@@ -19,8 +19,8 @@ const DEPTH_MAX: i64 = 2000;
 pub(crate) struct Settings {
     /// Whether sparse arrays are encoded as objects. Otherwise, encoding a sparse array fails.
     encodes_sparse_as_object: bool,
-    /// An array is sparse if its largest index is greater than this ratio multiplied by the number of its
-    /// items. If the ratio is 0, no array counts as sparse.
+    /// An array is sparse if its largest index is greater than `sparse_ratio` times the number of items in
+    /// the array. If `sparse_ratio` is 0, no array counts as sparse.
     sparse_ratio: i64,
     /// An array whose largest index is at most this number never counts as sparse.
     never_sparse_length_max: i64,
@@ -38,9 +38,11 @@ pub(crate) struct Settings {
 /// How to encode NaN and infinity, which JSON cannot represent.
 #[derive(Clone, Copy, PartialEq)]
 enum InvalidNumbers {
+    /// Encoding fails.
     Error,
-    /// As `nan`, `inf` or `-inf`, although that is not valid JSON.
+    /// They are encoded as `nan`, `inf` or `-inf`, although that is not valid JSON.
     Literal,
+    /// They are encoded as `null`.
     Null,
 }
 
@@ -168,7 +170,7 @@ fn expect_args_at_most(args: &Arguments<'_>, count: usize) -> Result<(), NativeE
     if args.len() <= count { Ok(()) } else { Err(args.bad_argument(count + 1, "found too many arguments")) }
 }
 
-/// If the script has passed an argument at `position`, checks that it is between `low` and `high`, and stores
+/// If the script has passed an argument at `position`, checks that it is between `min` and `max`, and stores
 /// it in `setting`. Returns the resulting value of `setting`.
 fn integer_setting(
     args: &Arguments<'_>,
@@ -187,6 +189,7 @@ fn integer_setting(
     Ok(Value::Integer(*setting))
 }
 
+/// Like [`update_integer_setting`], for an argument that is a boolean, `"on"` or `"off"`.
 fn boolean_setting(args: &Arguments<'_>, position: usize, setting: &mut bool) -> Result<Value, NativeError> {
     match args.get(position) {
         Value::Nil => {}

@@ -10,9 +10,9 @@ use crate::number;
 
 /// At most this many bytes are parsed as one number, which bounds the parsing time.
 const NUMBER_BYTES_MAX: usize = 64 << 10;
-/// The error text for a failure of [`Work`] (which counts the script's CPU time) or [`Buffer`] (which counts
-/// its memory). They fail only if the script was killed or has run out of memory. In both cases the script
-/// ends, so it can never catch an error with this text.
+/// The error text that the tokenizer uses if a method of [`Work`] (which counts the script's CPU time) or of
+/// [`Buffer`] (which counts the script's memory) fails. Those methods fail only if the script was killed or
+/// has run out of memory. In both cases the script ends, so it can never catch an error with this text.
 const STOPPED: &str = "the script was stopped";
 
 pub(super) fn read(lua: &Lua, text: &[u8], settings: &Settings) -> Result<Value, NativeError> {
@@ -46,6 +46,7 @@ enum Token {
 /// A token and its start offset.
 type PositionedToken = (Token, usize);
 
+/// The error for an unexpected token. The message and the token names are those of Lua CJSON.
 fn unexpected(expected: &str, (token, offset): &PositionedToken) -> NativeError {
     let found = match token {
         Token::ObjectBegin => "T_OBJ_BEGIN",
@@ -109,6 +110,7 @@ impl<'a> Reader<'a> {
         (punctuation, offset)
     }
 
+    /// Reads `true`, `false`, `null` or a number.
     fn literal(&mut self) -> Token {
         for (literal, token) in
             [(&b"true"[..], Token::Boolean(true)), (b"false", Token::Boolean(false)), (b"null", Token::Null)]

@@ -55,7 +55,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// The length of `table` as a JSON array, which is its largest index. Returns `None` if the table must be
+    /// The length of `table` as a JSON array, that is, its largest index. Returns `None` if the table must be
     /// encoded as an object. That is the case if it has a key that is not a positive integer, or if it is a
     /// sparse array and `encodes_sparse_as_object` is set.
     fn array_length(&mut self, table: &Table) -> Result<Option<i64>, NativeError> {
@@ -64,7 +64,7 @@ impl Writer<'_> {
             self.work.charge_checked(10)?;
             let index = match pair?.0 {
                 Value::Integer(index) => index,
-                // A whole number that is too large in magnitude for mlua to present as `Value::Integer`.
+                // mlua represents a whole number as `Value::Number` if it does not fit in an `i64`.
                 Value::Number(index) if index.fract() == 0.0 => number::to_integer(index),
                 _ => return Ok(None),
             };

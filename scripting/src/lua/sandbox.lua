@@ -10,14 +10,14 @@
 local host = ...
 
 local error, type, select, next, ipairs, tostring = error, type, select, next, ipairs, tostring
-local pcall, xpcall, setmetatable, concat, strings = pcall, xpcall, setmetatable, table.concat, string
+local pcall, xpcall, setmetatable, concat, string = pcall, xpcall, setmetatable, table.concat, string
 local freeze, overwrite, raise = freeze, overwrite, host.raise
 
 local function raise_missing_global(_, name)
   raise("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'")
 end
 
--- Makes it an error to read a field that does not exist.
+-- In a table with this metatable, reading a field that does not exist raises an error.
 local strict_metatable = freeze({ __index = raise_missing_global })
 
 -- `globals` is the `_G` of running scripts and functions. `load_time_globals` holds the few globals that a
@@ -36,8 +36,8 @@ local function read_only(object)
   return freeze(setmetatable(object, no_metamethods))
 end
 
--- Raises `text` as an error reply.
-local function fail(text)
+-- Raises an error table (`{err = message}`), which the client receives as an error reply.
+local function raise_error_reply(text)
   error({ err = "ERR " .. text })
 end
 
@@ -55,10 +55,10 @@ end
 
 globals._G = globals
 
-local function check_argument_type(kind, value, position, name)
-  if type(value) ~= kind then
-    local actual = type(value)
-    raise("bad argument #" .. position .. " to '" .. name .. "' (" .. kind .. " expected, got " .. actual .. ")")
+local function check_argument_type(expected_type, value, position, function_name)
+  if type(value) ~= expected_type then
+    local problem = expected_type .. " expected, got " .. type(value)
+    raise("bad argument #" .. position .. " to '" .. function_name .. "' (" .. problem .. ")")
   end
 end
 
@@ -82,6 +82,7 @@ local function message_or_value(raised)
   return raised
 end
 
+-- Converts the results of Lua's own `pcall` to the results that `pcall` has in Redis.
 local function pcall_results(ok, ...)
   if ok then
     return true, ...
@@ -95,8 +96,8 @@ end
 
 local compile = host.compile
 
--- `compile` gives the code the same chunk name (the source name in error messages) as the running script,
--- because an error is reported with a line number only from code that has this name.
+-- `compile` gives the loaded code the same chunk name (the source name in error messages) as the running
+-- script. With any other chunk name, errors in the loaded code would be reported without its line numbers.
 function globals.loadstring(text)
   if type(text) ~= "number" then
     check_argument_type("string", text, 1, "loadstring")
@@ -139,7 +140,7 @@ end
 
 host.cjson.new = new_cjson
 
-globals.string = read_only(strings)
+globals.string = read_only(string)
 globals.table = read_only(table)
 globals.math = read_only(math)
 globals.coroutine = read_only(coroutine)
@@ -155,80 +156,80 @@ globals.server = globals.redis
 
 -- While a library is being loaded, this is a table of the functions that the library has registered so far,
 -- by name. At all other times, it is nil.
-local registered
+local registered_functions
 
--- Parses the table in `redis.register_function{function_name = ..., callback = ...}`. Its keys are
+-- Parses the table in `redis.register_function{function_name = ..., callback = ...}`. The table's keys are
 -- case-insensitive, as in Redis.
-local function named_arguments(options)
+local function parse_named_arguments(options)
   if type(options) ~= "table" then
-    fail("calling redis.register_function with a single argument is only applicable to Lua table (representing named arguments).")
+    raise_error_reply("calling redis.register_function with a single argument is only applicable to Lua table (representing named arguments).")
   end
   local name, callback, description, flags = nil, nil, nil, {}
   for key, value in next, options do
     local is_text = type(value) == "string" or type(value) == "number"
     if type(key) ~= "string" and type(key) ~= "number" then
-      fail("named argument key given to redis.register_function is not a string")
+      raise_error_reply("named argument key given to redis.register_function is not a string")
     end
-    key = strings.lower(key)
+    key = string.lower(key)
     if key == "function_name" then
-      name = is_text and tostring(value) or fail("function_name argument given to redis.register_function must be a string")
+      name = is_text and tostring(value) or raise_error_reply("function_name argument given to redis.register_function must be a string")
     elseif key == "description" then
-      description = is_text and tostring(value) or fail("description argument given to redis.register_function must be a string")
+      description = is_text and tostring(value) or raise_error_reply("description argument given to redis.register_function must be a string")
     elseif key == "callback" then
-      callback = type(value) == "function" and value or fail("callback argument given to redis.register_function must be a function")
+      callback = type(value) == "function" and value or raise_error_reply("callback argument given to redis.register_function must be a function")
     elseif key == "flags" then
       if type(value) ~= "table" then
-        fail("flags argument to redis.register_function must be a table representing function flags")
+        raise_error_reply("flags argument to redis.register_function must be a table representing function flags")
       end
       for _, flag in ipairs(value) do
-        if type(flag) ~= "string" or not host.is_flag(strings.lower(flag)) then
-          fail("unknown flag given")
+        if type(flag) ~= "string" or not host.is_flag(string.lower(flag)) then
+          raise_error_reply("unknown flag given")
         end
-        flags[strings.lower(flag)] = true
+        flags[string.lower(flag)] = true
       end
     else
-      fail("unknown argument given to redis.register_function")
+      raise_error_reply("unknown argument given to redis.register_function")
     end
   end
   if not name then
-    fail("redis.register_function must get a function name argument")
+    raise_error_reply("redis.register_function must get a function name argument")
   elseif not callback then
-    fail("redis.register_function must get a callback argument")
+    raise_error_reply("redis.register_function must get a callback argument")
   end
   return name, callback, description, flags
 end
 
 -- Implements `redis.register_function`.
-local function register(...)
+local function register_function(...)
   local count = select("#", ...)
   local name, callback, description, flags = ...
-  if not registered then
-    fail("redis.register_function can only be called on FUNCTION LOAD command")
+  if not registered_functions then
+    raise_error_reply("redis.register_function can only be called on FUNCTION LOAD command")
   elseif count < 1 or count > 2 then
-    fail("wrong number of arguments to redis.register_function")
+    raise_error_reply("wrong number of arguments to redis.register_function")
   elseif count == 1 then
-    name, callback, description, flags = named_arguments(name)
+    name, callback, description, flags = parse_named_arguments(name)
   elseif type(name) ~= "string" and type(name) ~= "number" then
-    fail("first argument to redis.register_function must be a string")
+    raise_error_reply("first argument to redis.register_function must be a string")
   elseif type(callback) ~= "function" then
-    fail("second argument to redis.register_function must be a function")
+    raise_error_reply("second argument to redis.register_function must be a function")
   end
   name = tostring(name)
-  if name == "" or strings.find(name, "[^%w_]") then
+  if name == "" or string.find(name, "[^%w_]") then
     -- Redis's message also says "Library names", although the name is that of a function.
-    fail("Library names can only contain letters, numbers, or underscores(_) and must be at least one character long")
-  elseif registered[name] then
-    fail("Function already exists in the library")
+    raise_error_reply("Library names can only contain letters, numbers, or underscores(_) and must be at least one character long")
+  elseif registered_functions[name] then
+    raise_error_reply("Function already exists in the library")
   end
-  registered[name] = { callback = callback, description = description, flags = flags or {} }
+  registered_functions[name] = { callback = callback, description = description, flags = flags or {} }
 end
 
 -- The `redis` table that a library can access while it is being loaded. It has `register_function`, `log`,
 -- and all constants except `REPL_*`.
-local load_time_redis = { register_function = register, log = host.redis.log }
+local load_time_redis = { register_function = register_function, log = host.redis.log }
 for name, value in next, host.redis do
   if type(value) ~= "function" then
-    load_time_redis[name] = strings.sub(name, 1, 5) ~= "REPL_" and value or nil
+    load_time_redis[name] = string.sub(name, 1, 5) ~= "REPL_" and value or nil
   end
 end
 load_time_globals.redis = freeze(setmetatable(load_time_redis, strict_metatable))
@@ -250,40 +251,40 @@ end
 -- Clears the state of the previous script, which may have been stopped at any point, and sets `KEYS` and
 -- `ARGV` for the next script.
 local function reset(keys, arguments)
-  library_metatable.__index, registered = globals, nil
+  library_metatable.__index, registered_functions = globals, nil
   overwrite(globals, "KEYS", keys)
   overwrite(globals, "ARGV", arguments)
 end
 
 -- Runs a script. `xpcall` is called as a tail call, so that no function of this file is on the call stack
--- below the script.
-local function run(script, keys, arguments)
+-- while the script runs.
+local function run_script(script, keys, arguments)
   reset(keys, arguments)
   return xpcall(script, add_location)
 end
 
 -- Runs the code of a library. Returns `true` and the functions that the code has registered, or `false` and
--- the error that it has raised.
+-- the error that the code has raised.
 local function load_library(code)
   reset()
   local functions = {}
-  library_metatable.__index, registered = load_time_globals, functions
+  library_metatable.__index, registered_functions = load_time_globals, functions
   local ok, raised = pcall(code)
-  library_metatable.__index, registered = globals, nil
+  library_metatable.__index, registered_functions = globals, nil
   return ok, ok and functions or raised
 end
 
 -- Runs one function of a library. The library's code runs again first, so no state survives between calls.
 local function run_function(code, name, keys, arguments)
-  local ok, functions = load_library(code)
+  local ok, functions_or_error = load_library(code)
   if not ok then
-    return false, add_location(functions)
+    return false, add_location(functions_or_error)
   end
-  local found = functions[name]
-  if not found then
+  local registration = functions_or_error[name]
+  if not registration then
     return false, { err = "ERR Function not found" }
   end
-  local callback = found.callback
+  local callback = registration.callback
   return xpcall(function()
     return callback(keys, arguments)
   end, add_location)
@@ -291,5 +292,5 @@ end
 
 return {
   globals = globals, library_globals = library_globals,
-  run_script = run, load_library = load_library, run_function = run_function, reset = reset,
+  run_script = run_script, load_library = load_library, run_function = run_function, reset = reset,
 }

@@ -1,13 +1,14 @@
 -- Replaces the functions of the `string` library that use patterns, and `string.rep`.
 --
--- Lua's own pattern matcher recurses for each repetition in a pattern, so it can overflow the stack, and it
--- cannot be interrupted. Gyre therefore uses a matcher written in Rust (`src/pattern.rs`), which gives the
--- same results. The code that calls back into the script, such as `gsub` with a replacement function, is
+-- Lua's own pattern matcher cannot be interrupted. It can also overflow the stack, because it recurses for
+-- each repetition in a pattern. Gyre therefore uses a matcher written in Rust (`src/pattern.rs`), which gives
+-- the same results. The code that calls back into the script, such as `gsub` with a replacement function, is
 -- written in Lua here, so that the script's errors propagate unchanged.
 --
 -- `host` holds the functions written in Rust (`src/host.rs`). `host.search` returns the first and the last
 -- position of the next match (`first` and `last` below), followed by the match's captures. It returns nothing
--- if there is no match. The *subject* is the string that is searched.
+-- if there is no match. Its last argument says whether a leading `^` in the pattern is an anchor. The
+-- *subject* is the string that is searched.
 
 local host = ...
 
@@ -42,16 +43,19 @@ end
 function string.gmatch(subject, pattern)
   subject, pattern = string_argument("gmatch", 1, subject), string_argument("gmatch", 2, pattern)
   local position = 1
-  local function step(first, last, ...)
+  -- Moves `position` past a match, and returns the match's captures.
+  local function advance(first, last, ...)
     if not first then
+      -- Move beyond the last position at which a match can start, so that later calls also find nothing.
       position = #subject + 2
       return nil
     end
+    -- After an empty match (`last < first`), skip one character, so that the same match is not found again.
     position = last < first and first + 1 or last + 1
     return captures_of(subject, first, last, ...)
   end
   return function()
-    return step(search(subject, pattern, position, false))
+    return advance(search(subject, pattern, position, false))
   end
 end
 
@@ -70,7 +74,7 @@ function string.gsub(subject, pattern, replacement, count_max)
     if not first then
       return false
     end
-    local whole = sub(subject, first, last)
+    local matched_text = sub(subject, first, last)
     local value
     if type(replacement) == "table" then
       value = replacement[(captures_of(subject, first, last, ...))]
@@ -81,9 +85,10 @@ function string.gsub(subject, pattern, replacement, count_max)
       raise("invalid replacement value (a " .. type(value) .. ")")
     end
     pieces[#pieces + 1] = sub(subject, position, first - 1)
-    pieces[#pieces + 1] = value or whole
+    pieces[#pieces + 1] = value or matched_text
     count, position = count + 1, last + 1
     if last < first then
+      -- The match is empty. Copy one character unchanged, so that the same match is not found again.
       pieces[#pieces + 1] = sub(subject, first, first)
       position = first + 1
     end

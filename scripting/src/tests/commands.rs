@@ -155,7 +155,7 @@ fn acl_checks_are_sent_to_the_server_as_a_pseudo_command() {
 }
 
 #[test]
-fn helper_functions_behave_as_in_redis() {
+fn redis_api_functions_that_call_no_command_behave_as_in_redis() {
     assert_eq!(
         eval_string("return redis.sha1hex('Pizza & Mandolino')"),
         "74822d82031af7493c20eefa13bd07ec4fada82f"
@@ -181,7 +181,7 @@ fn helper_functions_behave_as_in_redis() {
 }
 
 #[test]
-fn raised_errors_include_their_source_location() {
+fn raised_errors_and_syntax_errors_are_formatted_as_in_redis() {
     for (raised, expected) in [
         ("error('text')", "ERR user_script:1: text"),
         ("error({err = 'MY text'})", "MY text"),

@@ -87,6 +87,7 @@ fn load_errors_match_redis() {
     assert_eq!(load("return 1").result, Err("ERR Missing library metadata".to_string()));
 }
 
+/// A library in which `f` succeeds, and each of the other functions fails in a different way.
 const LIBRARY: &str = "#!lua name=lib
     local count = 0
     redis.register_function('f', function(keys, args)
@@ -94,11 +95,11 @@ const LIBRARY: &str = "#!lua name=lib
         return {keys[1], args[1], count, redis.call('ping')}
     end)
     redis.register_function('bad', function() return redis.call('bad') end)
-    redis.register_function('nested', function() redis.register_function('x', function() end) end)
-    local lib = redis
-    redis.register_function('hidden', function() lib.register_function('x', function() end) end)
-    redis.register_function('change', function() lib.math = math end)
-    redis.register_function('globals', function() return KEYS end)";
+    redis.register_function('register_via_global', function() redis.register_function('x', function() end) end)
+    local load_time_api = redis
+    redis.register_function('register_via_local', function() load_time_api.register_function('x', function() end) end)
+    redis.register_function('modify_api', function() load_time_api.math = math end)
+    redis.register_function('read_global_keys', function() return KEYS end)";
 
 /// Calls the function `name` of [`LIBRARY`] twice in one interpreter, checks that both calls give the same
 /// result, and returns that result.
@@ -119,7 +120,7 @@ fn call(name: &str) -> Result<Reply, String> {
 }
 
 #[test]
-fn a_function_gets_its_keys_and_arguments_and_calls_commands() {
+fn a_function_receives_its_keys_and_arguments_and_can_call_commands() {
     let items = vec![Reply::text("k"), Reply::text("a"), Reply::Integer(1), Reply::simple("PONG")];
     assert_eq!(call("f"), Ok(Reply::Array(items)));
 }
@@ -128,8 +129,12 @@ fn a_function_gets_its_keys_and_arguments_and_calls_commands() {
 fn a_failing_function_reports_its_name_and_the_cause() {
     assert_eq!(call("bad"), Err("ERR bad script: bad, on @user_function:7.".to_string()));
     assert!(call("nosuch").unwrap_err().starts_with("ERR Function not found"));
-    assert!(call("nested").unwrap_err().contains("attempt to call field 'register_function' (a nil value)"));
-    assert!(call("hidden").unwrap_err().contains("can only be called on FUNCTION LOAD command"));
-    assert!(call("change").unwrap_err().contains("Attempt to modify a readonly table"));
-    assert!(call("globals").unwrap_err().contains("nonexistent global variable 'KEYS'"));
+    assert!(
+        call("register_via_global")
+            .unwrap_err()
+            .contains("attempt to call field 'register_function' (a nil value)")
+    );
+    assert!(call("register_via_local").unwrap_err().contains("can only be called on FUNCTION LOAD command"));
+    assert!(call("modify_api").unwrap_err().contains("Attempt to modify a readonly table"));
+    assert!(call("read_global_keys").unwrap_err().contains("nonexistent global variable 'KEYS'"));
 }

@@ -126,15 +126,16 @@ proptest! {
     }
 
     #[test]
-    fn patterns_match_as_in_lua(subject in "[ab1 (]{0,12}", pattern in r"(\^)?(\(?(\[\^?[ab%d]{1,2}\]|%[adsw1fbx]|[ab1.(]|\(\))[*+?-]?\)?){0,4}\$?", replacement in "[a%01]{0,3}", init in -3_i32..5) {
-        // The expected results come from Lua's built-in matcher. Source locations are removed from errors.
+    fn string_patterns_give_the_same_results_as_in_standard_lua(subject in "[ab1 (]{0,12}", pattern in r"(\^)?(\(?(\[\^?[ab%d]{1,2}\]|%[adsw1fbx]|[ab1.(]|\(\))[*+?-]?\)?){0,4}\$?", replacement in "[a%01]{0,3}", init in -3_i32..5) {
+        // The expected results come from running the same code outside the sandbox, with Lua's built-in
+        // matcher. The code removes source locations from error messages, so that they can be compared.
         let code = "
-            local subject, pattern, by, init = ...
+            local subject, pattern, replacement, init = ...
             local out = {}
             local function add(...) for i = 1, select('#', ...) do out[#out + 1] = tostring((select(i, ...))):gsub('^.-:%d+: ', '') end out[#out + 1] = ';' end
             add(pcall(string.find, subject, pattern, init))
             add(pcall(string.match, subject, pattern, init))
-            add(pcall(string.gsub, subject, pattern, by))
+            add(pcall(string.gsub, subject, pattern, replacement))
             add(pcall(string.gsub, subject, pattern, function(...) return table.concat({'<', ..., '>'}) end, 2))
             add(pcall(function() for a, b in string.gmatch(subject, pattern) do add(a, b) end end))
             return table.concat(out, ' ')";

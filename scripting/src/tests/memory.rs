@@ -30,6 +30,7 @@ fn run_within(budget: &Arc<MemoryBudget>, text: &str) -> ScriptOutput {
     })
 }
 
+/// Resumes the script until it calls a command. The script stays suspended there, and keeps its memory.
 fn run_until_command(mut running: ScriptExecution) -> ScriptExecution {
     while matches!(running.resume(ScriptInput::Continue), ScriptStep::Pause) {}
     running
@@ -77,7 +78,7 @@ fn every_allocation_of_a_script_counts_against_the_budget() {
 }
 
 #[test]
-fn one_script_cannot_take_all_of_a_large_budget() {
+fn the_buffers_of_a_script_are_limited_to_256_mib_even_if_the_budget_is_larger() {
     let message = eval_error(&format!("{DEFINE_LARGE_VALUES} redis.call('echo', unpack(t))"));
     assert!(
         message.starts_with("ERR not enough memory: the buffers") && message.contains("256 MiB"),
@@ -97,13 +98,13 @@ fn temporary_large_strings_are_collected_before_they_exhaust_the_budget() {
 }
 
 #[test]
-fn running_scripts_share_the_budget_and_a_small_script_runs_even_if_it_is_exhausted() {
+fn concurrent_scripts_share_the_budget_and_a_small_script_runs_even_if_the_budget_is_exhausted() {
     let budget = MemoryBudget::new(16 * MIB);
     let large_script =
         "local t = {} for i = 1, 20 do t[i] = ('x'):rep(2^19) .. i end redis.call('wait') return #t";
-    // A script's first 512 KiB do not count against the budget. This script leaves more garbage than that in
-    // its interpreter. The garbage must not keep that interpreter from running the script `small` below, when
-    // the budget is exhausted.
+    // A script's first 512 KiB do not count against the budget. The script on the next line leaves more
+    // garbage than that in `used_interpreter`. Despite the garbage, that interpreter must be able to run
+    // `small_script` below, while the budget is exhausted.
     let used_interpreter = run_within(&budget, "return #('x'):rep(2^21)").interpreter.unwrap();
     let first = run_until_command(interpreter_with(&budget).begin(script(large_script)));
     assert!(budget.used_bytes() > 9 * MIB);
@@ -168,7 +169,7 @@ fn the_total_size_of_function_descriptions_is_limited() {
 }
 
 #[test]
-fn a_script_survives_calls_whose_arguments_nearly_fill_the_lua_stack() {
+fn a_script_continues_after_a_call_whose_arguments_nearly_fill_the_lua_stack() {
     let strings = "local t = {} for i = 1, 7999 do t[i] = 'v' .. i end";
     for count in [7800, 7900, 7990, 7999] {
         for function in ["redis.call", "redis.log", "cmsgpack.pack", "bit.bor", "string.char"] {
@@ -196,7 +197,7 @@ fn a_call_with_ten_thousand_arguments_or_results_is_an_error() {
 }
 
 #[test]
-fn memory_for_arguments_stays_reserved_if_the_script_pauses_while_they_are_copied_to_lua() {
+fn memory_for_arguments_stays_reserved_if_the_script_pauses_while_copying_them_to_lua() {
     let budget = MemoryBudget::new(64 * MIB);
     let arguments = (0..32).map(|byte| vec![byte; MIB]).collect();
     let mut running = interpreter_with(&budget).begin(ScriptCall { arguments, ..script("return 1") });

@@ -22,7 +22,8 @@ fn globals_and_libraries_are_read_only() {
         "setmetatable(math, nil)",
         "getmetatable(_G).__index = {}",
         "getmetatable(redis).__newindex = nil",
-        // CVE-2025-46818: a script changes the metatable of a basic type, which all scripts share.
+        // CVE-2025-46818: in unpatched Redis, a script can change the metatable of a basic type, which all
+        // scripts share.
         "getmetatable('').__index = function() return 1 end",
         "getmetatable('').__add = function() return 1 end",
         "rawset(getmetatable(''), '__add', 1)",
@@ -53,10 +54,10 @@ fn table_insert_cannot_modify_read_only_tables() {
 #[test]
 fn every_table_that_scripts_share_is_read_only() {
     let walk = "
-        local seen, count = {[KEYS] = true, [ARGV] = true}, 0
+        local visited, count = {[KEYS] = true, [ARGV] = true}, 0
         local function visit(value)
-          if type(value) ~= 'table' or seen[value] then return end
-          seen[value], count = true, count + 1
+          if type(value) ~= 'table' or visited[value] then return end
+          visited[value], count = true, count + 1
           assert(not pcall(rawset, value, 'x', 1) and not pcall(setmetatable, value, nil))
           visit(getmetatable(value))
           for _, field in next, value do visit(field) end
@@ -110,15 +111,15 @@ fn a_chunk_name_is_not_freed_during_parsing() {
     let text = "
         for i = 1, 2000 do
           local code = loadstring('local x = \"' .. ('y'):rep(i) .. '\" .. i return x', '@name' .. i)
-          local failed, problem = loadstring('x x x ' .. i, '@name' .. i)
-          assert(code and problem:find('^user_script:1:'))
+          local _, message = loadstring('x x x ' .. i, '@name' .. i)
+          assert(code and message:find('^user_script:1:'))
         end
         return 1";
     assert_eq!(eval(text), Ok(Reply::Integer(1)));
 }
 
 #[test]
-fn unpack_checks_its_range() {
+fn unpack_rejects_a_range_with_too_many_results() {
     // CVE-2025-46817: in unpatched Lua, `unpack(list, from, to)` can overflow when it computes the number of
     // results, `to - from + 1`.
     for range in [

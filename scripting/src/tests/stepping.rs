@@ -101,7 +101,7 @@ fn a_script_cannot_avoid_being_stopped() {
 }
 
 #[test]
-fn scripts_may_be_dropped_at_any_step() {
+fn a_script_can_be_dropped_at_any_step_and_resuming_a_finished_script_is_an_error() {
     drop(interpreter().begin(script("return 1")));
     for text in CALL_SITES.iter().chain(&["while true do pcall(function() while true do end end) end"]) {
         let mut running = interpreter().begin(script(text));

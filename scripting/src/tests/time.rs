@@ -6,14 +6,14 @@ use gyre_protocol::Reply;
 use crate::testing::{interpreter, script};
 use crate::{ScriptCall, ScriptExecution, ScriptInput, ScriptStep};
 
-/// Lua code that creates the large values that the test `a_script_pauses_within_a_single_expensive_operation`
-/// uses.
+/// Lua code that creates large values for the test `a_script_pauses_within_a_single_expensive_operation`.
 const SETUP: &str = "
     local s, zeros, digits = ('x'):rep(2^22), ('\\0'):rep(2^22), ('1'):rep(2^22)
-    local other, open, json = s .. 'y', ('('):rep(2^22), '\"' .. s .. '\"'
+    local longer, open_parens, json = s .. 'y', ('('):rep(2^22), '\"' .. s .. '\"'
     local list = {} for i = 1, 2^17 do list[i] = i end
-    local holes = {} for i = 1, 2^18 do holes[i] = i end for i = 1, 2^18 do holes[i] = nil end
-    local few = {} for i = 1, 7000 do few[i] = i end
+    local cleared_list = {} for i = 1, 2^18 do cleared_list[i] = i end
+    for i = 1, 2^18 do cleared_list[i] = nil end
+    local short_list = {} for i = 1, 7000 do short_list[i] = i end
 ";
 
 /// Runs `call` up to its first `redis.call`, with which the scripts in this file mark the end of their setup.
@@ -28,7 +28,7 @@ fn after_setup(call: ScriptCall) -> ScriptExecution {
     }
 }
 
-/// Resumes the script with `input` until it ends. Returns how often it has paused, and its result.
+/// Resumes the script with `input` until the script ends. Returns the number of pauses and the result.
 fn pauses_until_done(
     running: &mut ScriptExecution,
     input: impl Fn() -> ScriptInput,
@@ -45,7 +45,7 @@ fn pauses_until_done(
 fn a_script_pauses_within_a_single_expensive_operation() {
     let operations = [
         "local _ = s .. 'z'",
-        "local _ = s < other",
+        "local _ = s < longer",
         "local _ = zeros <= zeros",
         "local _ = digits + 0",
         "tonumber(digits)",
@@ -55,9 +55,9 @@ fn a_script_pauses_within_a_single_expensive_operation() {
         "s:sub(2)",
         "s:rep(2)",
         "s:find('y', 1, true)",
-        "s:find(other)",
+        "s:find(longer)",
         "s:match('^x*')",
-        "open:match('^%b()')",
+        "open_parens:match('^%b()')",
         "('y'):gsub('y', s)",
         "('%q'):format(s)",
         "table.concat(list)",
@@ -66,8 +66,8 @@ fn a_script_pauses_within_a_single_expensive_operation() {
         "table.maxn(list)",
         "table.foreach(list, math.randomseed)",
         "table.foreachi(list, getmetatable)",
-        "next(holes)",
-        "for _ = 1, 20 do unpack(few) end",
+        "next(cleared_list)",
+        "for _ = 1, 20 do unpack(short_list) end",
         "redis.sha1hex(s)",
         "cjson.encode(s)",
         "cjson.decode(json)",
@@ -78,7 +78,8 @@ fn a_script_pauses_within_a_single_expensive_operation() {
         "loadstring(s)",
         "pcall(error, s)",
     ];
-    // Run all operations in one script, because `SETUP` takes longer than the operations themselves.
+    // Run all operations in one script, because `SETUP` takes longer than the operations themselves. The
+    // script repeats each operation until the test replies to `redis.call('again')` with null.
     let loops =
         operations.map(|operation| format!("while redis.call('again') do {operation} end\n")).concat();
     let mut running = after_setup(script(&format!("{SETUP} {loops} redis.call('end')")));
@@ -177,7 +178,7 @@ fn long_strings_that_differ_in_a_few_bytes_do_not_cause_hash_collisions() {
 }
 
 #[test]
-fn a_script_pauses_while_its_result_is_converted_and_its_heap_is_freed() {
+fn a_script_pauses_while_its_result_is_converted_to_a_reply_and_while_its_heap_is_freed() {
     for text in [
         "local t = {} for _ = 1, 17 do t = {t, t} end redis.call('go') return t",
         "local t = {} for i = 1, 3e5 do t[i] = {} end redis.call('go')",

@@ -28,7 +28,7 @@ impl CommandOrigin {
     }
 }
 
-/// A request that the rules of its user do not permit.
+/// The reason why a user's rules do not permit a request.
 #[derive(Debug)]
 pub struct Denial {
     /// The part of the request that is not permitted.

@@ -10,9 +10,9 @@ use parking_lot::Mutex;
 use super::{CommandOrigin, Denied, User};
 use crate::client::table::Command;
 
-/// A repeated violation increments the count of its existing log entry, instead of creating a new entry, if
-/// its previous occurrence was at most this many milliseconds ago. Two violations are considered equal if all
-/// of their fields except `client` are equal.
+/// If an equal violation occurred at most this many milliseconds ago, a violation increments the count of the
+/// existing log entry instead of creating a new entry. Two violations are considered equal if all of their
+/// fields except `client` are equal.
 const GROUPING_WINDOW_MS: u64 = 60_000;
 /// Only this many of the newest entries are searched for an equal violation.
 const GROUPING_ENTRIES_MAX: usize = 10;
@@ -35,7 +35,7 @@ pub struct AclViolation {
 
 impl AclViolation {
     /// Creates the violation for a request that `user` may not run. `args` is the request, `command` is its
-    /// command, and `denied` is the part that is not permitted.
+    /// command, and `denied_part` is the part that is not permitted.
     pub fn denied(
         origin: CommandOrigin,
         user: &User,
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_entries_are_evicted() {
+    fn a_full_log_evicts_its_oldest_entries() {
         let log = AclLog::default();
         ["a", "b", "c", "d"].into_iter().for_each(|key| record(&log, key, 0));
         assert_eq!(log.latest(9).iter().map(|entry| entry.id).collect::<Vec<_>>(), [3, 2, 1]);

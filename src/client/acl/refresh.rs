@@ -4,11 +4,11 @@
 //! and immediately when a peer reports a change. The node also persists its copy. After a restart, it uses
 //! the persisted copy until the key's replicas are reachable.
 //!
-//! If the key is empty, only the user `default` exists, and everyone may do everything. But the key also
-//! appears empty after its replicas have lost their disks. Trusting an empty result would then give every
-//! client full access. So the result of a read never simply replaces the node's copy: the two are merged like
-//! any two versions of a record, and rows that the replicas lack are written back to them. A node that has no
-//! copy yet first asks the other members for their copies.
+//! If the key is empty, only the user `default` exists, and every client has full access. That is correct
+//! for a new cluster, but the key also appears empty after its replicas have lost their disks. So the result
+//! of a read never simply replaces the node's copy: the two are merged like any two versions of a record, and
+//! rows that the replicas lack are written back to them. A node that has no copy yet first asks the other
+//! members for their copies.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -104,10 +104,12 @@ pub async fn refresh(worker: &Rc<Worker>, users: &Users) -> bool {
     true
 }
 
-/// Merges an `earlier` copy of the users with the record that was `read` from the replicas. Tombstone GC may
-/// have removed tombstones older than `purged_before` from the replicas. If such tombstones are the only rows
-/// of `earlier` that `read` lacks, the result is `read` itself, so that the tombstones of deleted users do
-/// not accumulate in the copy.
+/// Merges `previous_copy`, a copy of the users from before this refresh, with `quorum_record`, which was just
+/// read from the replicas.
+///
+/// Tombstone GC may have removed tombstones older than `purged_before` from the replicas. If such tombstones
+/// are the only rows of `previous_copy` that `quorum_record` lacks, the result is `quorum_record` itself, so
+/// that the tombstones of deleted users do not accumulate in the copy.
 fn merge(earlier: &Record, read: &Record, purged_before: Hlc) -> Record {
     let (merged, key) = (earlier.merge(read), KeyRef::new(USERS_DB, USERS_KEY));
     let lacks_only_old_tombstones = encoded_users(&merged).eq(encoded_users(read))
@@ -126,11 +128,12 @@ pub enum PeerCopy {
     NoReply,
 }
 
-/// Merges the `copies` of all other members, for a node that has no copy of its own. `read` is the record
-/// that the node has just read from the replicas.
+/// Merges the `copies` of all other members, for a node that has no copy of its own. `quorum_record` is the
+/// record that the node has just read from the replicas.
 ///
-/// Returns `None` if `read` contains no users, no member has sent a copy, and at least one member did not
-/// reply. In that case, a new cluster is indistinguishable from one whose replicas have lost the users.
+/// Returns `None` if `quorum_record` contains no users, no member has sent a copy, and at least one member
+/// did not reply. In that case, the node cannot tell whether the cluster is new or the replicas have lost the
+/// users.
 fn combine_copies(copies: &[PeerCopy], read: &Record) -> Option<Record> {
     let known = copies.iter().filter_map(|copy| match copy {
         PeerCopy::HasCopy(record) => Some(record.clone()),
@@ -140,6 +143,7 @@ fn combine_copies(copies: &[PeerCopy], read: &Record) -> Option<Record> {
     known.reduce(|all, one| all.merge(&one)).or(is_conclusive.then_some(Record::ABSENT))
 }
 
+/// Makes `record` this node's copy of the users, and updates `Node::restricts_anonymous` to match.
 fn install(node: &Node, users: &Users, record: Record) {
     users.install(record);
     let permits_everything_anonymously =
@@ -154,8 +158,8 @@ async fn notify_workers(worker: &Rc<Worker>) {
     let (done, mut all_done) = tokio::sync::mpsc::unbounded_channel::<()>();
     worker.node().on_every_worker(move |worker| {
         worker.clients().users_changed(worker);
-        // Each worker's closure owns a clone of the sender `done`. The channel closes when the last closure
-        // has run and is dropped, which ends the loop below.
+        // Each worker's closure owns a clone of `sender`. The channel closes when the last closure has run
+        // and is dropped, which ends the loop below.
         let _keep_alive = &done;
     });
     while all_done.recv().await.is_some() {}

@@ -77,9 +77,9 @@ struct KeyPattern {
 /// The part of a request that is not permitted. The number in `Key` and `Channel` is the index of the
 /// argument that holds the denied key or channel.
 ///
-/// If a user's selectors deny a request for different reasons, the greatest reason according to the derived
-/// `Ord` is reported. For example, if one selector denies the command and another denies only a key, the
-/// error is about the key.
+/// If a user's selectors deny different parts of a request, the error reports the greatest of these values
+/// according to the derived `Ord`. For example, if one selector denies the command and another denies only a
+/// key, the error is about the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Denied {
     Command,
@@ -166,6 +166,8 @@ impl Selector {
         self.first_arguments.clear();
     }
 
+    /// Permits or denies what a command rule names. `name` is the rule without its `+` or `-`: a category
+    /// (`@read`), a command, a subcommand (`config|get`), or a command with its first argument (`select|0`).
     fn set_permission(&mut self, name: &str, is_permitted: bool) -> Result<(), RuleError> {
         if let Some(category) = name.strip_prefix('@') {
             let members = table::in_category(category.as_bytes()).ok_or(RuleError::Unknown)?;
@@ -317,8 +319,8 @@ impl Selector {
             || self.keys.iter().any(|key_pattern| key_pattern.reads && key_pattern.pattern == b"*")
     }
 
-    /// Whether the selector permits access to `channel`. With `is_pattern`, `channel` is a subscription
-    /// pattern, which must equal one of the selector's own patterns.
+    /// Whether the selector permits access to `channel`. If `is_pattern` is set, `channel` is a subscription
+    /// pattern. It is then compared literally: it must equal one of the selector's own patterns.
     pub fn permits_channel(&self, channel: &[u8], is_pattern: bool) -> bool {
         let is_permitted = |allowed: &Vec<u8>| {
             if is_pattern { allowed == channel } else { glob::matches(allowed, channel) }

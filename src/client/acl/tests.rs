@@ -1,6 +1,6 @@
-//! Tests of ACL rules. The expected values were recorded from a real `redis-server`. The only values that
-//! were not recorded are the listings of command rules (as in `ACL LIST`). For those, the tests expect the
-//! behavior of Redis 7.2, which lists the rules as they were written.
+//! Tests of ACL rules. The expected values were recorded from a real `redis-server`, except for the way in
+//! which `ACL LIST` shows command rules such as `+get`. There, the tests expect the behavior of Redis 7.2,
+//! which lists these rules as they were written.
 
 use gyre_protocol::OwnedArgs;
 
@@ -28,7 +28,7 @@ fn check(user: &User, request: &str) -> Result<(), Denied> {
 }
 
 #[test]
-fn rules_are_described_as_they_were_given() {
+fn a_user_is_described_as_in_acl_list() {
     for (rules, expected) in [
         ("on", "on sanitize-payload resetchannels -@all"),
         ("on nopass allkeys allchannels allcommands", "on nopass sanitize-payload ~* &* +@all"),
@@ -174,7 +174,7 @@ fn a_command_needs_read_or_write_permission_depending_on_how_it_uses_each_key() 
         ("set read v", 1),
         ("set write v GET", 1),
         ("copy write read", 1),
-        ("exists read nothing", 2),
+        ("exists read forbidden", 2),
         ("sort read STORE read", 3),
         ("sort read STORE read BY store GET write", 3),
         ("eval x 1 read", 3),
@@ -182,14 +182,14 @@ fn a_command_needs_read_or_write_permission_depending_on_how_it_uses_each_key() 
         ("bitfield read GET u4 0 SET u4 0 1", 1),
         ("mget read x y", 2),
         ("georadius read 1 1 1 m STOREDIST read2", 7),
-        ("xreadgroup GROUP STREAMS c STREAMS nothing >", 5),
+        ("xreadgroup GROUP STREAMS c STREAMS forbidden >", 5),
     ] {
         assert_eq!(check(&subject, request), Err(Denied::Key(index)), "{request}");
     }
 }
 
 #[test]
-fn channels_are_matched_by_glob_but_subscription_patterns_must_equal_a_rule() {
+fn channel_names_are_glob_matched_but_a_subscription_pattern_must_equal_a_permitted_pattern() {
     let subject = user("+@all &foo &bar:*");
     for request in
         ["publish foo m", "subscribe foo bar:1", "psubscribe foo bar:*", "ssubscribe bar:1", "unsubscribe x"]
@@ -224,7 +224,7 @@ fn only_a_user_with_all_permissions_is_unrestricted() {
 }
 
 #[test]
-fn a_user_round_trips_through_encoding() {
+fn a_user_round_trips_through_encoding_and_unknown_stored_rules_have_no_effect() {
     for rules in [
         "on nopass ~* &* +@all -@dangerous",
         ">p ~a) &b) +get (~c( +@read) (&* +select|0)",
@@ -257,7 +257,7 @@ fn unsupported_redis_commands_are_not_in_the_command_table() {
 }
 
 #[test]
-fn a_user_keeps_its_id_until_it_is_created_again() {
+fn a_reset_user_keeps_its_id_but_a_recreated_user_gets_a_new_one() {
     let first = User::create(b"u");
     let reset = with_rules(&first, "on +@all reset").unwrap();
     assert_eq!(User::decode(b"u", &reset.encode()).id, first.id);

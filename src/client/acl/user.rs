@@ -240,6 +240,7 @@ impl User {
         (&self.root, &self.selectors)
     }
 
+    /// The user's flags, its password hashes and the rules of its root selector, separated by spaces.
     fn describe_root(&self) -> Vec<u8> {
         let flags = self.flags().map(|flag| flag.as_bytes().to_vec());
         let passwords = self.passwords.iter().map(|hash| format!("#{hash}").into_bytes());
@@ -260,8 +261,8 @@ impl User {
         [&self.id.0.to_be_bytes()[..], &lines.collect::<Vec<_>>().join(&b'\n')].concat()
     }
 
-    /// Reads the result of [`User::encode`]. A rule that this version of Gyre does not know has no effect on
-    /// the permissions.
+    /// Decodes the result of [`User::encode`]. A rule that this version of Gyre does not know has no effect
+    /// on the permissions.
     pub fn decode(name: &[u8], bytes: &[u8]) -> User {
         let Some((id, rules)) = bytes.split_first_chunk() else { return User::new(name) };
         let mut user = User { id: UserId(u64::from_be_bytes(*id)), ..User::new(name) };

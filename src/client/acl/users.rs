@@ -22,7 +22,7 @@ pub const USERS_DB: u8 = FUNCTIONS_DB;
 /// The key of the hash that maps each user name to the result of [`User::encode`].
 pub const USERS_KEY: &[u8] = b"users";
 
-/// Whether this is the key that holds the users.
+/// Whether `key` in database `db` is the key that holds the users.
 pub fn is_users_key(db: u8, key: &[u8]) -> bool {
     (db, key) == (USERS_DB, USERS_KEY)
 }
@@ -103,8 +103,7 @@ impl Users {
         self.get(name).map(|user| with_requirepass(&user, config))
     }
 
-    /// The user that a client is logged in as if it sends no credentials; `None` if clients must
-    /// authenticate.
+    /// The user for clients that send no credentials; `None` if clients must authenticate.
     pub fn anonymous(&self, config: &Config) -> Option<Arc<User>> {
         self.get(DEFAULT_USER_NAME)
             .filter(|user| user.allows_anonymous_login() && config.requirepass.is_empty())
@@ -131,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_user_exists_until_a_record_is_installed() {
+    fn no_user_exists_until_the_node_has_a_copy_of_the_users() {
         let (users, config) = (Users::default(), Config::default());
         let default = User::default_user();
         assert_eq!(

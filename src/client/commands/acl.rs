@@ -1,5 +1,5 @@
 //! The `ACL` subcommands. All ACL users are stored in one internal key, a hash with one field per user. Each
-//! change is a transaction on that key, so concurrent changes do not overwrite each other.
+//! change to a user is a transaction on that key, so concurrent changes do not overwrite each other.
 
 use std::rc::Rc;
 
@@ -34,7 +34,8 @@ pub fn changes_users(args: &Arguments) -> bool {
 
 /// The context for a transaction that changes the users. It uses strict quorums and at least the level
 /// QUORUM, whatever the connection has chosen. This is necessary because a node loads the users from only a
-/// majority of the replicas of `USERS_KEY`, and could miss a change that was written to less than a majority.
+/// majority of the replicas of `USERS_KEY`, and could miss a change that was written to fewer replicas than
+/// that.
 pub fn with_strict_quorum(cx: &CommandContext) -> CommandContext {
     let Levels { read, write, .. } = cx.levels();
     let (read, write) = (read.max(Consistency::Quorum), write.max(Consistency::Quorum));
@@ -74,7 +75,8 @@ pub async fn deluser(cx: &CommandContext, args: &Arguments) -> CommandResult {
 }
 
 /// Submits the command `args` as a transaction. The transaction calls the command's handler ([`setuser`] or
-/// [`deluser`]) a second time, and that call makes the change.
+/// [`deluser`]) again. In that second call `cx.transaction()` is `Some`, so the handler goes on to change the
+/// users.
 async fn as_transaction(cx: &CommandContext, args: &Arguments) -> Reply {
     let cx = &with_strict_quorum(cx);
     Rc::new(TransactionRequest::for_command(cx, Resp::Two, args.clone())).submit(cx).await

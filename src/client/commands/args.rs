@@ -46,8 +46,8 @@ pub fn printable(argument: &[u8]) -> String {
     printable_prefix(argument, ECHO_BYTES_MAX)
 }
 
-/// Like [`printable`], but truncated to `bytes_max` bytes. The text ends at the first NUL, as it does in
-/// Redis, which formats the argument as a C string.
+/// Like [`printable`], but truncated to `bytes_max` bytes. The text also ends at the first NUL byte, because
+/// Redis formats the argument as a C string.
 pub fn printable_prefix(argument: &[u8], bytes_max: usize) -> String {
     let text = argument.split(|byte| *byte == 0).next().unwrap_or_default();
     String::from_utf8_lossy(text.get(..bytes_max).unwrap_or(text)).into_owned()

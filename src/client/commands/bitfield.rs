@@ -20,7 +20,7 @@ const BAD_OVERFLOW: CommandError = CommandError::text("ERR Invalid OVERFLOW type
 const ONLY_GET: CommandError = CommandError::text("ERR BITFIELD_RO only supports the GET subcommand");
 
 /// `BITFIELD key [GET type offset | [OVERFLOW WRAP|SAT|FAIL] SET|INCRBY type offset value …]`. If all
-/// subcommands are `GET`, it runs as a plain read.
+/// subcommands are `GET`, the command runs as a plain read rather than as a read-modify-write.
 pub async fn bitfield(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let steps = parse(args, cx.string_bytes_max())?;
     if steps.iter().all(|step| step.action == BitAction::Get) {
@@ -37,8 +37,8 @@ pub async fn bitfield(cx: &CommandContext, args: &Arguments) -> CommandResult {
 /// or `INCRBY` subcommand. A string is edited in chunks of [`CHUNK_BYTES`], and every chunk that a step
 /// touches is rewritten in full.
 fn memory_to_rewrite_chunks(steps: &[BitStep]) -> usize {
-    /// A rewritten chunk is in memory three times: in the buffer in which it is edited, in the new row, and
-    /// in the key's record.
+    /// There are three copies of a rewritten chunk in memory: in the buffer in which it is edited, in the new
+    /// row, and in the key's record.
     const COPIES: usize = 3;
     let chunk = |bit: u64| bit / 8 / CHUNK_BYTES as u64;
     let ends =
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn overflow_applies_to_the_following_subcommands() {
+    fn an_overflow_option_applies_only_to_the_subcommands_after_it() {
         let steps = parsed("incrby i8 #2 -1 OVERFLOW sat SET u63 3 7 get i64 0").unwrap();
         let field = BitField { is_signed: true, bits: 8, offset: 16 };
         let first = BitStep { field, action: BitAction::Add, overflow: Overflow::Wrap, operand: -1 };

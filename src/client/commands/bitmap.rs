@@ -1,4 +1,5 @@
-//! Calculations on strings as arrays of bits: `BITCOUNT`, `BITPOS`, `BITOP`, and the ranges they take.
+//! The calculations for `BITCOUNT`, `BITPOS` and `BITOP`, which treat a string as an array of bits, and the
+//! handling of range arguments.
 //!
 //! Bit 0 is the most significant bit of the first byte.
 
@@ -50,8 +51,8 @@ pub fn is_backward(start: i64, end: i64) -> bool {
 }
 
 /// Converts the inclusive range `start` to `end` into a half-open range in a sequence of `length` elements.
-/// Negative offsets count from the end, and offsets before the first element are clamped to it. Returns
-/// `None` if the range is empty.
+/// Negative offsets count from the end, and an offset that lies before the first element is clamped to 0.
+/// Returns `None` if the range is empty.
 pub fn clamp(length: usize, start: i64, end: i64) -> Option<(usize, usize)> {
     let length = i64::try_from(length).ok()?;
     let resolve_index = |index: i64| if index < 0 { (index + length).max(0) } else { index };
@@ -148,8 +149,8 @@ impl BitOperation {
 pub struct BitopAccumulator {
     operation: BitOperation,
     bytes: Vec<u8>,
-    /// Used only by AND: the length of the shortest source so far. All bytes from this index on are already
-    /// zero, so they need not be cleared again for later sources.
+    /// Used only by AND: the length of the shortest source so far. All bytes of the result beyond that length
+    /// are already zero, so they need not be cleared again for later sources.
     end: usize,
 }
 
@@ -161,7 +162,7 @@ impl BitopAccumulator {
         BitopAccumulator { operation, bytes: vec![identity; length], end: length }
     }
 
-    /// Combines the result with `source`, whose key occurs `times` times in the command's arguments.
+    /// Combines the result with `source`, a string that the command names as a source `occurrences` times.
     pub fn add(&mut self, source: &[u8], times: usize) {
         let pairs = self.bytes.iter_mut().zip(source);
         match self.operation {

@@ -99,8 +99,8 @@ pub async fn bitop(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let footprint = Footprint::default();
     let sources = Records::read(cx, args.from(3), &footprint).await?;
     let length = sources.distinct().iter().map(|source| string_len(source, cx.now())).max().unwrap_or(0);
-    // Runs of zeros in a string may not be stored, so the result can be much larger than the records of the
-    // sources. Count the difference against the memory budget.
+    // A sparse string is stored without its runs of zeros, so the result can be much larger than the records
+    // of the sources. Count the difference against the memory budget.
     let _expansion = Footprint::of_expansion(cx, length, sources.distinct().iter().map(Record::bytes).sum())?;
     let result = combine(cx, operation, sources, length).await?;
     let rmw = match result.as_slice() {

@@ -165,7 +165,8 @@ pub async fn wait(
             }
         };
         // Holding these guards keeps the client's position in every wait queue during the retry. The retry
-        // may pop from any of the keys, and the next waiter must not overtake this client.
+        // may pop from any of the keys, and a client that began to wait later must not be served before this
+        // one.
         let _wait_guards = tokio::select! {
             reason = &mut unblocked => match reason {
                 Ok(UnblockReason::Error) => return Err(UNBLOCKED),
@@ -184,7 +185,8 @@ pub async fn wait(
             return Ok(None);
         }
         // An attempt that runs as a transaction returns its error as a `Reply::Error`, because it may have
-        // run on another node. Convert an `Err` to the same form, so that both are handled alike.
+        // run on another node. Other attempts return an `Err`. Convert that to a `Reply::Error` too, so that
+        // the same match arms handle both.
         match attempt().await.unwrap_or_else(|error| Some(error.into())) {
             None => {}
             // A key was given a value of another type during the wait. Keep waiting, because the key may

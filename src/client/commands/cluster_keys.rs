@@ -1,5 +1,5 @@
-//! `CLUSTER COUNTKEYSINSLOT` and `GETKEYSINSLOT`: the keys of one slot in the connection's database,
-//! regardless of which nodes store them.
+//! `CLUSTER COUNTKEYSINSLOT` and `CLUSTER GETKEYSINSLOT`, which count and list the keys of one slot in the
+//! connection's database, regardless of which nodes store those keys.
 
 use gyre_protocol::{Reply, integer};
 use gyre_storage::{SLOTS, Slot, SlotRun, SlotSet};

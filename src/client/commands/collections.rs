@@ -22,8 +22,8 @@ use crate::client::footprint::{Footprint, abort_with_limit_error};
 use crate::client::table;
 
 /// A set operation such as `SUNION a a a` may name a key several times, and processes the key's members each
-/// time. This is the maximum number of members that such repetitions may add. If the keys, each counted once,
-/// have more members in total than this, that total is the limit instead.
+/// time. The extra members that it processes because of such repetitions are limited to this constant or to
+/// the total number of members in the distinct keys, whichever is greater.
 const REPEATED_MEMBERS_MAX: usize = 4 << 20;
 /// The overhead that [`replace`] counts against the memory budget for each element that it writes, in
 /// addition to the bytes of the element's name and value.
@@ -54,10 +54,10 @@ pub async fn run(cx: &CommandContext, args: &Arguments) -> CommandResult {
 pub async fn read(cx: &CommandContext, key: &[u8], name: &[u8], args: &[&[u8]]) -> CommandResult {
     let record =
         match cx.read_elements(cx.db(), key, ReadMode::Record, || named_element_ids(name, args)).await {
-            // The collection is large and not in memory. Other commands then run on the primary (see the next
-            // arm), but a command that picks random elements must not: the primary's random seed changes only
-            // once per millisecond, so consecutive commands would pick the same elements. Read the whole
-            // collection instead.
+            // The collection is large and not in memory. In that case most commands run on the primary (see
+            // the next arm). A command that picks random elements reads the whole collection instead, because
+            // the primary's random seed changes only once per millisecond, so consecutive commands would pick
+            // the same elements there.
             Err(CommandError::Cluster(Failure::LargeCollection))
                 if RANDOM_COMMANDS.iter().any(|random| is(name, random)) =>
             {
@@ -109,8 +109,8 @@ pub async fn read_collection(cx: &CommandContext, key: &[u8]) -> Result<KeyWrite
 /// The collection in `record` at the time `now`, for read-only use. The result is a [`KeyWriteSet`] that
 /// contains no changes, because collection commands read a key through that type even if they write nothing.
 pub fn collection_of(record: &Record, now: UnixMillis) -> KeyWriteSet {
-    // The last argument is the actor ID. Nothing is written, so any ID will do. A random one is used because
-    // the ID also goes into the seed with which commands such as `SRANDMEMBER` pick random elements.
+    // The last argument is the actor ID. Nothing is written, so any ID will do. A random ID is used because
+    // the ID is also mixed into the random seed of commands such as `SRANDMEMBER`.
     rmw::write_set(record, now, rand::random())
 }
 
@@ -131,7 +131,7 @@ pub async fn write_in_db(
     single_result(cx.rmw(db, key, &Rmw::Collection { commands: &commands }).await?)
 }
 
-/// Encodes a single command for the primary.
+/// Encodes a single command so that it can be sent to the key's primary.
 fn encode_command(name: &[u8], args: &[&[u8]]) -> Vec<u8> {
     let mut bytes = Vec::new();
     put_command(&mut bytes, name, args.iter().copied());
@@ -208,8 +208,8 @@ fn check_repeated_sources(records: &Records) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// Replaces the value of a key with `collection`. `to` consists of the database number and the key. With
-/// `only_if_absent`, leaves an existing key unchanged and returns `false`.
+/// Replaces the value of a key with `collection`. `to` consists of the database number and the key. If
+/// `only_if_absent` is true and the key exists, leaves the key unchanged and returns `false`.
 pub async fn replace(
     cx: &CommandContext,
     to: (u8, &[u8]),

@@ -13,8 +13,8 @@ use crate::client::commands::{CommandError, CommandResult, ImmediateContext};
 use crate::config::Config;
 use crate::tls::{TlsCredentials, TlsState};
 
-/// `CONFIG GET pattern …`: returns each parameter once, however many patterns it matches. A parameter that is
-/// requested by its literal name is returned with that name in the same letter case as in the request.
+/// `CONFIG GET pattern …`: returns each parameter once, however many patterns it matches. If a pattern has no
+/// wildcards, the reply spells the parameter's name as the request did, including its letter case.
 pub fn get(config: &Config, args: Args<'_>) -> Reply {
     if let Err(error) = args.from(2).into_iter().try_for_each(glob::check) {
         return CommandError::from(error).into();

@@ -59,7 +59,8 @@ pub fn select(settings: &mut SessionSettings, config: &Config, args: Args<'_>) -
     Ok(Reply::Ok)
 }
 
-/// `RESET`: restores the connection's initial state, except for its library name and version.
+/// `RESET`: restores the connection's initial state, but keeps the library name and version that
+/// `CLIENT SETINFO` has set.
 pub fn reset(settings: &mut SessionSettings, users: &Users, config: &Config) -> Reply {
     settings.db = 0;
     settings.resp = Resp::Two;
@@ -322,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn auth_accepts_only_the_default_user_with_the_correct_password() {
+    fn without_acl_users_auth_accepts_only_the_default_user_with_the_correct_password() {
         let (mut settings, config) = password_protected();
         for line in ["AUTH wrong", "AUTH other secret", "AUTH default wrong", "AUTH secre"] {
             assert!(error(run(auth, &mut settings, &config, line)).starts_with("WRONGPASS"), "{line}");
@@ -336,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn auth_without_a_configured_password_is_an_error() {
+    fn auth_without_a_user_name_fails_if_no_password_is_configured() {
         let (mut settings, config) = (settings(), Config::default());
         let text = error(run(auth, &mut settings, &config, "AUTH x"));
         assert!(text.starts_with("ERR AUTH <password> called without any password configured"));

@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_level_applies_to_both_reads_and_writes_unless_a_keyword_restricts_it() {
+    fn a_level_applies_to_both_reads_and_writes_unless_read_or_write_precedes_it() {
         use Consistency::{All, One, Quorum};
         use QuorumMode::{Sloppy, Strict};
         for (line, read, write, quorum_mode) in [

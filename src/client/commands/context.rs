@@ -39,7 +39,7 @@ use crate::worker::node::Node;
 
 /// The context of an immediate command, which replies without waiting for anything.
 pub struct ImmediateContext<'a> {
-    /// The connection's own state.
+    /// The state of the connection that sent the command.
     pub settings: &'a mut SessionSettings,
     pub node: &'a Node,
     pub shared: &'a SharedState,
@@ -65,8 +65,8 @@ pub struct CommandContext {
     connections: Rc<Connections>,
     /// The index of the client's connection in `connections`.
     connection_index: u32,
-    /// The client's ID. It is used to detect that the connection has closed and a new connection has been
-    /// given the same `connection_index`.
+    /// The client's ID. It distinguishes the client's connection from a later connection that reuses the same
+    /// `connection_index`.
     client: u64,
     db: Cell<u8>,
     levels: Levels,
@@ -88,8 +88,8 @@ pub struct CommandContext {
 }
 
 impl CommandContext {
-    /// The context of a command from the connection with the given index and `settings`. `is_cached` says
-    /// whether the client caches what the command reads.
+    /// The context of a command from the connection with the given index and `settings`. `is_result_cached`
+    /// says whether the client caches what the command reads.
     pub fn new(
         worker: Rc<Worker>,
         connections: Rc<Connections>,
@@ -154,8 +154,8 @@ impl CommandContext {
         CommandContext { is_scripted: true, ..self.copy() }
     }
 
-    /// A copy of this context that assumes that the client caches what it reads. It is for a transaction that
-    /// contains a `CLIENT` command, which may turn caching on for the commands after it.
+    /// A copy of this context in which the client is assumed to cache what it reads. The copy is for a
+    /// transaction that contains a `CLIENT` command, which may turn caching on for the commands after it.
     pub fn with_caching(&self) -> CommandContext {
         CommandContext { is_cached: true, ..self.copy() }
     }
@@ -165,7 +165,7 @@ impl CommandContext {
         self.is_scripted
     }
 
-    /// A copy of this context that is not part of any transaction.
+    /// A copy of this context that is not part of any transaction, and whose reads are not tracked.
     pub fn outside_transaction(&self) -> CommandContext {
         CommandContext { transaction: None, is_cached: false, ..self.copy() }
     }
@@ -188,7 +188,7 @@ impl CommandContext {
         self.user.get()
     }
 
-    /// The command's user with that user's current ACL rules; `None` if everything is permitted.
+    /// The user that runs the command, with its current ACL rules; `None` if no ACL rule limits the command.
     pub fn restrictions(&self) -> Option<Arc<User>> {
         self.shared().users.restrictions(self.user()?)
     }
@@ -467,7 +467,7 @@ impl CommandContext {
         }
     }
 
-    /// Calls `find` to look up invalidations in the tracking table, sends them to the affected clients of
+    /// Calls `find` to collect invalidations from the tracking table, sends them to the affected clients of
     /// this node, and waits until they have been sent.
     pub async fn invalidate(&self, find: impl FnOnce(&mut TrackingTable) -> Vec<Invalidation>) {
         if self.node().are_keys_tracked() {
@@ -493,7 +493,7 @@ impl CommandContext {
     pub async fn hot_keys(&self) -> Vec<HotKey> {
         let (sender, mut keys) = tokio::sync::mpsc::unbounded_channel();
         self.node().on_every_worker(move |worker| {
-            // Sending fails only if the command no longer waits, because its client has disconnected.
+            // Sending fails only if the client has disconnected, so that the receiver was dropped.
             let _ = sender.send(worker.step(|tick| tick.core.hot_keys(tick.now.mono)));
         });
         let mut all = Vec::new();

@@ -23,8 +23,8 @@ const BAD_DATA: CommandError = CommandError::text("ERR Bad data format");
 
 /// The type byte with which a `DUMP` payload begins if it holds a string.
 const STRING_TYPE: u8 = 0;
-/// A decoded collection may occupy at most this many times the size of its payload in memory, plus
-/// [`EXPANDED_BYTES_BASE`].
+/// The memory that a decoded collection may occupy is limited to the size of its payload multiplied by this
+/// factor, plus [`EXPANDED_BYTES_BASE`].
 const EXPANSION_FACTOR_MAX: usize = 32;
 const EXPANDED_BYTES_BASE: usize = 32 << 20;
 
@@ -79,7 +79,7 @@ pub async fn restore(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let key = args.get(1);
     let (expiry, value) = match parse(cx, args, options) {
         Ok(parsed) => parsed,
-        // Redis reports an existing key before it reports invalid arguments.
+        // If the key exists and an argument is also invalid, Redis replies with `BUSYKEY`.
         Err(_) if !options.may_replace && exists(cx, key).await? => return Err(KEY_EXISTS),
         Err(error) => return Err(error),
     };

@@ -11,9 +11,9 @@ use crate::client::commands::{Arguments, CommandContext, CommandResult};
 /// How an expiry is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExpiryFormat {
-    /// `TTL`: seconds left.
+    /// `TTL`: seconds until the key expires.
     Seconds,
-    /// `PTTL`: milliseconds left.
+    /// `PTTL`: milliseconds until the key expires.
     Millis,
     /// `EXPIRETIME`: seconds since the Unix epoch.
     AtSeconds,

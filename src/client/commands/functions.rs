@@ -137,8 +137,8 @@ fn library_reply(library: &LoadedLibrary, with_code: bool) -> Reply {
 /// running the longest, across all nodes.
 pub async fn stats(cx: &CommandContext) -> CommandResult {
     let replies = ScriptRequest::Longest.broadcast(cx).await;
-    // A reply is the script's running time as a big-endian `u64`, followed by its name. The greatest reply
-    // therefore belongs to the script that has been running the longest.
+    // A reply consists of a script's running time as a big-endian `u64`, followed by the script's name. The
+    // reply that is greatest in byte order therefore belongs to the script that has been running the longest.
     let longest = replies.iter().filter_map(|reply| reply.split_first_chunk()).max();
     // The `command` field is left empty, because it would reveal keys and arguments that may belong to
     // another user.

@@ -92,8 +92,8 @@ async fn write_copy(
 ) -> Result<TransferOutcome, CommandError> {
     let now = cx.now();
     let expiry = record.expiry(now);
-    // Runs of zeros in a string may not be stored, so the full value can be much larger than its record.
-    // Count the difference against the memory budget.
+    // A sparse string is stored without its runs of zeros, so the full value can be much larger than its
+    // record. Count the difference against the memory budget.
     let _expansion = Footprint::of_expansion(cx, record.assembled_bytes(), record.bytes())?;
     let is_written = match record.view(now) {
         None => return Ok(TransferOutcome::NoSource),

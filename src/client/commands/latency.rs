@@ -79,8 +79,8 @@ pub fn histogram(commands: &[CommandStats], args: Args<'_>) -> Reply {
     Reply::Map(commands.iter().filter(|command| is_wanted(command)).map(entry).collect())
 }
 
-/// Draws a column of `#` for each value, scaled so that `high` fills all rows. Every column is at least one
-/// row high.
+/// Draws a column of `#` for each duration, scaled so that a duration of `max_ms` fills all rows. Every
+/// column is at least one row high.
 fn columns(millis: &[u64], high: u64) -> String {
     let height = |value: u64| (value * GRAPH_ROWS).div_ceil(high.max(1)).max(1);
     let row = |row: u64| -> String {

@@ -16,8 +16,7 @@ const TOO_LARGE: CommandError =
     CommandError::text("ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len");
 
 /// A computation with more steps than this runs in Tokio's blocking thread pool, so that it does not hold up
-/// the worker. A step fills one entry of the dynamic programming table, and this many steps take about 0.1
-/// ms.
+/// the worker. A step fills one entry of the dynamic programming table. 100,000 steps take about 0.1 ms.
 const STEPS_INLINE_MAX: u64 = 100_000;
 
 /// The options of `LCS`, which select the form of the reply.
@@ -104,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn options_are_checked() {
+    fn valid_options_are_parsed_and_invalid_ones_are_rejected() {
         assert_eq!(lcs_options("LCS a b"), Ok(LcsOptions::default()));
         assert_eq!(lcs_options("LCS a b MINMATCHLEN -1"), Ok(LcsOptions::default()));
         assert_eq!(lcs_options("LCS a b LEN IDX"), Err(LENGTH_AND_INDEXES));

@@ -59,10 +59,10 @@ pub use context::{CommandContext, ImmediateContext};
 pub use error::CommandError;
 pub use gyre_protocol::OwnedArgs as Arguments;
 
-/// The result of a command: a reply, or an error that [`error`] converts into a RESP error.
+/// The result of a command: a reply, or an error that the [`error`] module converts into a RESP error.
 pub type CommandResult = Result<gyre_protocol::Reply, CommandError>;
 
-/// The Redis version that Gyre reports. Client libraries use it to decide which features to enable. Commands,
-/// replies and errors follow Redis 7.2. Gyre nevertheless reports 7.4, because redis-py enables its
+/// The Redis version that Gyre reports. Client libraries use it to decide which features to enable. Gyre's
+/// commands, replies and errors follow Redis 7.2. Gyre nevertheless reports 7.4, because redis-py enables its
 /// client-side cache only for 7.4 and later.
 pub const REDIS_VERSION: &str = "7.4.0";

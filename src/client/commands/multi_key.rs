@@ -43,6 +43,7 @@ const MSETNX_ARITY: CommandError = CommandError::text("ERR wrong number of argum
 /// A key and its value.
 type Pair<'a> = (&'a [u8], &'a [u8]);
 
+/// The key-value pairs in `args`. Returns `arity_error` if the last key has no value.
 fn pairs(
     args: &Arguments,
     wrong_arity: CommandError,

@@ -28,7 +28,7 @@ pub enum ObjectSubcommand {
     Encoding,
     /// `FREQ`: returns an error, because Gyre does not report access frequencies.
     Frequency,
-    /// `IDLETIME`: seconds since the last write. Unlike in Redis, a read does not reset it.
+    /// `IDLETIME`: seconds since the last write. Unlike in Redis, a read does not reset the idle time.
     IdleTime,
     /// `REFCOUNT`: always 1.
     RefCount,

@@ -16,7 +16,7 @@ const BAD_OFFSET: CommandError = CommandError::text("ERR offset is out of range"
 pub const BAD_BIT_OFFSET: CommandError =
     CommandError::text("ERR bit offset is not an integer or out of range");
 const BAD_BIT: CommandError = CommandError::text("ERR bit is not an integer or out of range");
-/// The text is copied from Redis, including the missing "be".
+/// The message is copied exactly from Redis, which says "must between" instead of "must be between".
 const OUT_OF_I32_RANGE: CommandError =
     CommandError::text("ERR value is out of range, value must between -2147483648 and 2147483647");
 const BAD_DATABASE: CommandError = CommandError::text("ERR DB index is out of range");
@@ -131,9 +131,9 @@ pub fn parse_expiry_only<'a>(
     time.map(|(unit, argument)| parse_expiry(argument, unit, now, command)).transpose()
 }
 
-/// Returns the `unit` of an expiry option together with its `argument`, which must be present. `before` is
-/// the previous expiry option of the same command, if any. Repeating an option, as in `EX 5 EX 6`, replaces
-/// the earlier value, but mixing options, as in `EX 5 PX 6`, is a syntax error.
+/// Returns the `format` of an expiry option together with its `argument`, which must be present.
+/// `previous_option` is the previous expiry option of the same command, if any. Repeating an option, as in
+/// `EX 5 EX 6`, replaces the earlier value, but mixing options, as in `EX 5 PX 6`, is a syntax error.
 fn expiry_option<'a>(
     before: Option<(TimeUnit, &'a [u8])>,
     unit: TimeUnit,
@@ -163,7 +163,8 @@ pub fn parse_expiry(
 }
 
 /// Parses the time and the condition of `EXPIRE` and its variants. A time before the Unix epoch is clamped to
-/// the epoch. That does not change the result, because any time in the past deletes the key.
+/// the epoch. Clamping does not change the effect of the command, because any time in the past deletes the
+/// key.
 pub fn parse_expire<'a>(
     time: &[u8],
     options: impl Iterator<Item = &'a [u8]>,
@@ -222,7 +223,8 @@ pub fn parse_offset(argument: &[u8]) -> Result<u64, CommandError> {
     u64::try_from(integer(argument)?).map_err(|_| BAD_OFFSET)
 }
 
-/// Parses the offset of `SETBIT` and `GETBIT`, in bits. It must lie within a string of `bytes_max` bytes.
+/// Parses the offset of `SETBIT` and `GETBIT`, in bits. The addressed bit must lie within the first
+/// `bytes_max` bytes.
 pub fn parse_bit_offset(argument: &[u8], bytes_max: u64) -> Result<u64, CommandError> {
     let offset =
         parse_integer(argument).and_then(|offset| u64::try_from(offset).ok()).ok_or(BAD_BIT_OFFSET)?;
@@ -238,7 +240,7 @@ pub fn parse_bit(argument: &[u8]) -> Result<bool, CommandError> {
     }
 }
 
-/// Parses the database number of `SELECT`, `COPY` and `MOVE`. It must be less than `databases`.
+/// Parses the database number of `SELECT`, `COPY` and `MOVE`. It must be less than `database_count`.
 pub fn parse_database(argument: &[u8], databases: usize) -> Result<u8, CommandError> {
     let index = i32::try_from(integer(argument)?).map_err(|_| OUT_OF_I32_RANGE)?;
     let exists = usize::try_from(index).is_ok_and(|index| index < databases);
@@ -250,6 +252,7 @@ pub fn parse_database(argument: &[u8], databases: usize) -> Result<u8, CommandEr
 pub struct CopyOptions {
     /// `DB`: the destination's database, if one is given.
     pub db: Option<u8>,
+    /// `REPLACE`: whether to overwrite the destination key if it exists.
     pub replace: bool,
 }
 

@@ -35,9 +35,9 @@ pub async fn unsubscribe(cx: &CommandContext, args: &Arguments, kind: Subscripti
     update_subscriptions(cx, kind, false, &all.iter().map(|name| &**name).collect::<Vec<_>>()).await
 }
 
-/// Subscribes the client to `names`, or unsubscribes it, and waits for a confirmation from every node that
-/// must know of the change in order to route messages. Returns one reply per name, or a single reply if
-/// `names` is empty.
+/// Subscribes the client to `names`, or unsubscribes it, and then waits until the change has been confirmed
+/// by every node that needs it for routing messages. Returns one reply per name, or a single reply if `names`
+/// is empty.
 async fn update_subscriptions(
     cx: &CommandContext,
     kind: SubscriptionKind,
@@ -106,8 +106,8 @@ pub async fn publish(cx: &CommandContext, args: &Arguments, kind: SubscriptionKi
 
 /// The fast path of `PUBLISH`, which publishes the message at once instead of spawning a task. Returns `None`
 /// if that is impossible, which happens in three cases: this node is not one of the channel's replicas (the
-/// nodes that track its subscribers), the message is so long that it must be sent in chunks, or the queues to
-/// subscribers or peers are full.
+/// nodes that track its subscribers), the message is so long that it must be sent in chunks, or the send
+/// queues for subscribers or peers are full.
 pub fn publish_now(
     FastPathRequest { session, command, args, tick }: FastPathRequest<'_, '_>,
     kind: SubscriptionKind,

@@ -5,10 +5,10 @@
 //! *remainder*, for the following calls. If the remainder for a cursor has been dropped from the cache, or is
 //! cached on another node, the keys are read again.
 //!
-//! A remainder may be out of date, but that breaks no guarantee. SCAN only promises to return the keys that
-//! exist throughout the iteration, from the first call to the last. A remainder is used only by the iteration
-//! that read it. Every promised key therefore already existed when the remainder was read, and cannot be
-//! missing from it.
+//! A remainder may be out of date, but using it does not violate the guarantees of SCAN. SCAN only promises
+//! to return the keys that exist throughout the iteration, from the first call to the last. A remainder is
+//! used only by the iteration that read it. Every key that exists throughout the iteration therefore already
+//! existed when the remainder was read, so the remainder cannot have missed it.
 //!
 //! Keys are scanned in the order of their *ring position prefix*: the first 32 bits of a key's position on
 //! the ring. These bits consist of the key's slot and 18 bits of its hash.
@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 pub const READ_AHEAD_KEYS: usize = 1_000;
 /// The maximum number of cached remainders.
 const REMAINDERS_MAX: usize = 32;
-/// The maximum size of a remainder. A larger one is not cached.
+/// The maximum size of a remainder, in bytes. A larger remainder is not cached.
 const REMAINDER_BYTES_MAX: usize = 1 << 20;
 /// The number of low bits of a cursor that hold the ring position prefix at which the scan resumes. The next
 /// 21 bits identify the cached remainder. That makes 53 bits in total, so languages whose numbers are doubles
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pages_of_a_scan_return_every_key() {
+    fn successive_scan_calls_return_every_key() {
         let (cache, whole) = (ReadAheadCache::default(), page_of(100, None));
         let (mut found, mut cursor) = cache.split_page(SCAN, whole.clone(), 7);
         let mut pages = 1;
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cache_is_bounded() {
+    fn the_cache_limits_the_number_and_the_size_of_remainders() {
         let cache = ReadAheadCache::default();
         let cursors: Vec<u64> =
             (0..=REMAINDERS_MAX).map(|_| cache.split_page(SCAN, page_of(9, None), 1).1).collect();

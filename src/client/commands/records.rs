@@ -12,7 +12,7 @@ use crate::client::footprint::Footprint;
 pub struct Records {
     /// One record per key, in the order in which the keys are first named.
     distinct: Vec<Record>,
-    /// For each key argument, the index of its record in `distinct`.
+    /// For each key argument, the index of its record in `distinct_records`.
     indexes: Vec<usize>,
 }
 

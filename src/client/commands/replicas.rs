@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn the_state_field_says_why_a_replica_has_returned_no_live_value() {
+    fn the_state_field_shows_why_a_replica_returned_no_live_value() {
         let states = [
             (replica_with(5, None, None), "deleted"),
             (replica_with(5, Some(9_999), Some(b"v")), "expired"),

@@ -20,7 +20,7 @@ use crate::client::footprint::Footprint;
 
 /// One past the last ring position prefix.
 pub const RING_END: u64 = 1 << 32;
-/// The number of position prefixes in one slot.
+/// The number of ring position prefixes in one slot.
 const SLOT_WIDTH: u64 = 1 << 18;
 /// The maximum number of keys that one SCAN call examines, regardless of COUNT.
 const SCAN_KEYS_MAX: usize = 10_000;
@@ -105,8 +105,8 @@ async fn random_key_in(cx: &CommandContext, start: u64, end: u64) -> Result<Opti
     Ok(None)
 }
 
-/// The position at which to continue after a page that began at `from`. That position is always after `from`
-/// and before `end`. Returns `None` if the scan is complete.
+/// The position at which to continue after a page that began at `page_start`. That position is always after
+/// `page_start` and before `end`. Returns `None` if the scan is complete.
 pub fn next_position(page: &KeysPage, from: u64, end: u64) -> Option<u64> {
     page.next.filter(|next| *next > from && *next < end)
 }
@@ -119,8 +119,8 @@ fn range_of_pattern(pattern: &[u8]) -> (u64, u64) {
     (start, start + SLOT_WIDTH)
 }
 
-/// The hash tag that all keys matching `pattern` share, if the pattern has no wildcard before the end of its
-/// tag.
+/// The hash tag that is common to all keys that match `pattern`. `None` if the pattern has no hash tag, or
+/// has a wildcard anywhere before the end of the tag.
 fn literal_hash_tag(pattern: &[u8]) -> Option<&[u8]> {
     let open = pattern.iter().position(|byte| *byte == b'{')?;
     let inside = pattern.get(open + 1..)?;
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scan_always_advances_and_stops_at_the_end() {
+    fn a_scan_continues_only_at_a_position_after_the_page_start_and_before_the_end() {
         let page = |next| KeysPage { keys: Vec::new(), next };
         assert_eq!(next_position(&page(Some(8)), 7, 10), Some(8));
         for next in [None, Some(7), Some(6), Some(10), Some(11)] {

@@ -38,7 +38,7 @@ fn is_one_of(args: &Arguments, names: [&str; 2]) -> bool {
     names.iter().any(|name| is(args.get(0), name))
 }
 
-/// Runs the command as a transaction of its own.
+/// Runs the command in a new transaction that contains only this command.
 pub async fn as_transaction(cx: &CommandContext, args: &Arguments) -> Reply {
     let resp = cx.connection().map_or(Resp::Two, |connection| connection.session.borrow().settings.resp);
     Rc::new(TransactionRequest::for_command(cx, resp, args.clone())).submit(cx).await
@@ -46,7 +46,8 @@ pub async fn as_transaction(cx: &CommandContext, args: &Arguments) -> Reply {
 
 type ByteStrings = Vec<Vec<u8>>;
 
-/// Splits what follows the script or function name into keys and arguments, according to `numkeys`.
+/// Splits the values that follow `numkeys` in `EVAL`, `FCALL` and their variants into keys and arguments. The
+/// first `numkeys` values are the keys.
 pub fn keys_and_arguments(args: &Arguments) -> Result<(ByteStrings, ByteStrings), CommandError> {
     let count = integer(args.get(2)).ok_or(CommandError::NOT_AN_INTEGER)?;
     let count =
@@ -80,8 +81,8 @@ pub async fn flush(cx: &CommandContext, args: &Arguments) -> CommandResult {
     Ok(Reply::Ok)
 }
 
-/// Validates the optional `ASYNC` or `SYNC` argument of `SCRIPT FLUSH` and `FUNCTION FLUSH`. `error` is the
-/// reply to any other argument.
+/// Validates the optional `ASYNC` or `SYNC` argument of `SCRIPT FLUSH` and `FUNCTION FLUSH`. Any other
+/// argument is rejected with `error_message`.
 pub fn check_mode(args: &Arguments, error: &'static str) -> Result<(), CommandError> {
     match (args.len(), args.get(2)) {
         (2, _) => Ok(()),

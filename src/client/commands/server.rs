@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_reply_of_time_consists_of_two_bulk_strings() {
+    fn the_time_command_replies_with_two_bulk_strings() {
         let reply = time_reply(Duration::from_micros(1_700_000_000_000_042));
         assert_eq!(reply, Reply::Array(vec![Reply::text("1700000000"), Reply::text("42")]));
     }

@@ -1,8 +1,8 @@
 //! Commands on siblings, the concurrently written values of a key: VC.GET, VC.SET, VC.DEL.
 //!
 //! VC.GET returns a causal context along with the values. The client treats the context as an opaque string,
-//! and passes it to VC.SET or VC.DEL to say which values it has seen. An empty context says that the client
-//! has seen no values.
+//! and passes it to VC.SET or VC.DEL to indicate which values it has seen. An empty context means that the
+//! client has seen no values.
 
 use gyre_cluster::rmw::Rmw;
 use gyre_cluster::rmw::context::{BadContext, CausalContext};
@@ -48,8 +48,8 @@ fn context(cx: &CommandContext, args: &Arguments) -> Result<Vec<u8>, CommandErro
     Ok(parse_context(cx, args.get(2), KeyRef::new(cx.db(), args.get(1)))?)
 }
 
-/// Converts `token`, the string form in which clients see a context (unrelated to the tokens of the ring),
-/// into the context's binary form. The context must have been issued for `key`.
+/// Converts a causal context from the string form that clients use, `context_text`, into its binary form. The
+/// context must have been issued for `key`.
 pub fn parse_context(cx: &CommandContext, token: &[u8], key: KeyRef<'_>) -> Result<Vec<u8>, BadContext> {
     let context = CausalContext::from_token(token, cluster_id(cx), key)?;
     let mut bytes = Vec::new();

@@ -14,7 +14,8 @@ use crate::client::footprint::Footprint;
 use crate::client::table;
 
 /// The maximum number of lookups that are performed at a time, which limits the number of records in memory.
-/// A *lookup* is the read of a string or a hash field that the pattern of a `BY` or `GET` option names.
+/// A *lookup* reads a string or a hash field whose name is derived from the pattern of a `BY` or `GET`
+/// option.
 const LOOKUPS_AT_ONCE: usize = 512;
 
 /// `SORT key [BY pattern] [LIMIT offset count] [GET pattern …] [ASC|DESC] [ALPHA] [STORE destination]`.
@@ -48,9 +49,9 @@ pub async fn sort(cx: &CommandContext, args: &Arguments) -> CommandResult {
     Ok(count)
 }
 
-/// The first option in `args` that makes SORT read keys other than the sorted one: `GET`, or `BY` with a
-/// wildcard. The names of those keys are not known in advance, so ACL rules cannot be checked for each of
-/// them.
+/// The first option in `args` that makes SORT read keys other than the key that is being sorted: `GET`, or
+/// `BY` with a wildcard. The names of those keys are not known in advance, so ACL rules cannot be checked for
+/// each of them.
 fn option_reading_other_keys(args: &[&[u8]]) -> Option<&'static str> {
     let mut rest = args.iter();
     while let Some(option) = rest.next() {

@@ -20,8 +20,8 @@ use crate::client::commands::{Arguments, CommandContext, CommandError, CommandRe
 use crate::client::footprint::Footprint;
 
 /// Runs `XPENDING`, `XCLAIM` or `XAUTOCLAIM`. Unlike most commands on collections, these three need to know
-/// the name of their key, because their error messages include it. The name is therefore passed to their
-/// implementations as the first argument.
+/// the name of their key, because their error messages include it. The key's name is therefore passed to
+/// their implementations as the first argument.
 pub async fn run_with_key_argument(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let (name, key) = (args.get(0), args.get(1));
     let argv: Vec<&[u8]> = args.from(1).collect();
@@ -139,7 +139,7 @@ async fn deliver_once(
         let entries = write(cx, key, b"xreadgroup", &args).await?;
         // With the ID `>`, the write above has marked the entries as delivered, so no later read with `>`
         // will return them. Such entries are not counted against the memory budget, because an out-of-memory
-        // error here would keep the client from receiving them.
+        // error here would prevent the client from receiving them.
         if *start != b">" {
             footprint.add_value(cx, entries.memory_bytes())?;
         }
@@ -148,8 +148,8 @@ async fn deliver_once(
     Ok(by_key(found))
 }
 
-/// The reply that maps each key to its entries, omitting the streams that have returned no entries. `None` if
-/// all streams are omitted.
+/// The reply that maps each key to its entries, omitting the streams for which no entries were found. `None`
+/// if all streams are omitted.
 fn by_key(found: Vec<(&[u8], Reply)>) -> Option<Reply> {
     let found = found.into_iter().filter(|(_, entries)| *entries != Reply::Null);
     let found: Vec<(Reply, Reply)> = found.map(|(key, entries)| (Reply::bulk(key), entries)).collect();

@@ -13,7 +13,7 @@ pub struct Match {
 }
 
 impl Match {
-    /// How many bytes match.
+    /// The length of the run, in bytes.
     pub fn length(&self) -> usize {
         self.first.1 - self.first.0 + 1
     }
@@ -47,7 +47,8 @@ pub fn longest_common(first: &[u8], second: &[u8]) -> CommonSubsequence {
         match (first.get(above), second.get(left)) {
             (Some(a), Some(b)) if a == b => {
                 common.bytes.push(*a);
-                // A mismatch ends the current run, so a match always extends the run if there is one.
+                // `run` is cleared at every mismatch. If it is set, it is therefore adjacent to this pair of
+                // equal bytes, and can be extended.
                 let last = run.map_or((above, left), |run| (run.first.1, run.second.1));
                 run = Some(Match { first: (above, last.0), second: (left, last.1) });
                 (i, j) = (above, left);
@@ -67,7 +68,8 @@ pub fn longest_common(first: &[u8], second: &[u8]) -> CommonSubsequence {
     common
 }
 
-/// The length of the longest common subsequence of every pair of prefixes.
+/// The dynamic programming table. The entry at `(i, j)` is the length of the longest common subsequence of
+/// the first `i` bytes of the first string and the first `j` bytes of the second string.
 struct Table {
     lengths: Vec<u32>,
     columns: usize,
@@ -113,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn strings_without_common_bytes_have_an_empty_subsequence() {
+    fn strings_without_common_bytes_have_no_matches_and_equal_strings_have_one() {
         for (first, second) in [("", ""), ("", "a"), ("abc", ""), ("abc", "xyz")] {
             assert_eq!(longest_common(first.as_bytes(), second.as_bytes()), CommonSubsequence::default());
         }
@@ -121,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn large_tables_are_rejected() {
+    fn strings_are_too_large_if_their_table_would_exceed_the_memory_limit() {
         let (large, small) = (vec![0; 20_000], vec![0; 100]);
         assert!(is_too_large(&large, &large, 512 << 20));
         assert!(!is_too_large(&large, &small, 512 << 20));
@@ -132,8 +134,8 @@ mod tests {
         part.iter().all(|byte| rest.any(|other| other == byte))
     }
 
-    /// The length of the LCS by naive recursion, which takes exponential time and so suits only short
-    /// strings.
+    /// The length of the LCS by naive recursion, which takes exponential time and is therefore usable only
+    /// for short strings.
     fn length(first: &[u8], second: &[u8]) -> usize {
         match (first.split_last(), second.split_last()) {
             (Some((a, first_rest)), Some((b, second_rest))) if a == b => length(first_rest, second_rest) + 1,

@@ -1,5 +1,5 @@
 //! Tests that send commands as a client would, to a node that has not bootstrapped a cluster. They cover only
-//! *immediate* commands: those that the node answers at once from its own state (`Handler::Immediate`).
+//! *immediate* commands: those to which the node replies at once from its local state (`Handler::Immediate`).
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::config::Config;
 use crate::worker::mailbox::mailbox;
 use crate::worker::node::Node;
 
-/// A test client, together with the node to which it is connected. The node has no cluster, and the
+/// A test client, together with the node to which it is connected. The node belongs to no cluster, and the
 /// connection goes from 10.0.0.1:5000 to 10.0.0.2:6379.
 struct Client {
     node: Node,
@@ -143,7 +143,7 @@ fn error_messages_match_redis() {
 }
 
 #[test]
-fn a_node_without_a_cluster_advertises_the_address_that_the_client_dialed() {
+fn a_node_without_a_cluster_advertises_the_address_that_the_client_connected_to() {
     let mut client = Client::new();
     let id = client.text("CLUSTER MYID");
     assert_eq!(
@@ -196,7 +196,7 @@ fn client_list_shows_the_current_settings_of_the_calling_client() {
 }
 
 #[test]
-fn with_the_fewest_allowed_arguments_every_immediate_command_succeeds_or_returns_an_error_code() {
+fn every_immediate_command_succeeds_or_returns_an_error_code_when_given_its_minimum_number_of_arguments() {
     for command in table::all().iter().filter(|command| matches!(command.handler, Handler::Immediate(_))) {
         let argument_count = command.arity.unsigned_abs() - command.name.split('|').count();
         let line = format!("{} {}", command.name.replace('|', " "), "x ".repeat(argument_count));

@@ -71,8 +71,8 @@ pub async fn exec(cx: &CommandContext) -> CommandResult {
         Some((MultiState { is_aborted: true, .. }, _)) => Err(ABORTED),
         Some((_, MultiQueue { commands, watched, .. })) => {
             // A queued `CLIENT TRACKING` or `CLIENT CACHING` can enable client-side caching for the commands
-            // after it, so if any `CLIENT` command is queued, assume that the client may cache what the
-            // transaction reads.
+            // that follow it. Therefore, if any `CLIENT` command is queued, assume that the client may cache
+            // the values that the transaction reads.
             let cx = if commands.iter().any(|command| is(command.get(0), "client")) {
                 &cx.with_caching()
             } else {

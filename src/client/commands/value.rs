@@ -48,6 +48,7 @@ pub fn value_reply(record: &Record, now: UnixMillis) -> CommandResult {
     Ok(string_of(record, now)?.map_or(Reply::Null, |value| Reply::Bulk(value.into_owned())))
 }
 
+/// Whether `key` exists in the connection's database.
 pub async fn exists(cx: &CommandContext, key: &[u8]) -> Result<bool, CommandError> {
     let record = cx.read_metadata(cx.db(), key).await?;
     Ok(record.is_live(cx.now()))
@@ -78,7 +79,7 @@ pub async fn rmw(cx: &CommandContext, key: &[u8], rmw: Rmw<'_>) -> CommandResult
     })
 }
 
-/// Runs a read-modify-write on `key`, and returns the number of keys that it has changed: 1 or 0.
+/// Runs a read-modify-write on `key`, and returns the number of keys that were changed: 1 or 0.
 pub async fn rmw_count(cx: &CommandContext, key: &[u8], rmw: Rmw<'_>) -> Result<i64, CommandError> {
     Ok(match cx.rmw(cx.db(), key, &rmw).await? {
         RmwReply::Integer(number) => number,

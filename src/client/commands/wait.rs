@@ -2,8 +2,8 @@
 //!
 //! The connection keeps a [*receipt*](gyre_cluster::receipt) for each write. A receipt states how many
 //! replicas had acknowledged the write when the receipt was issued. The worker that coordinated the write
-//! counts later acknowledgments in a table, its *ledger*. `WAIT` and `WAITAOF` poll the ledgers to bring the
-//! receipts up to date.
+//! counts later acknowledgments in a table, which is called the worker's *ledger*. `WAIT` and `WAITAOF` poll
+//! the ledgers to bring the receipts up to date.
 
 use std::time::Duration;
 
@@ -65,10 +65,10 @@ fn parse_timeout(text: &[u8]) -> Result<Option<Duration>, CommandError> {
     Ok((millis > 0).then(|| Duration::from_millis(millis)))
 }
 
-/// Returns the lowest number of replicas that have acknowledged any one write of this connection. Waits until
-/// that number reaches `wanted` or `time_limit` has passed, but never for longer than twice the request
-/// timeout, after which no more acknowledgments can arrive. If the connection has not written anything,
-/// returns the number of live replicas.
+/// Counts the replicas that have acknowledged each write of this connection, and returns the lowest of these
+/// counts. Waits until the lowest count reaches `required_acks` or `time_limit` has passed, but never for
+/// longer than twice the request timeout, after which no more acknowledgments can arrive. If the connection
+/// has not written anything, returns the number of live replicas.
 async fn wait_for_acknowledgments(cx: &CommandContext, wanted: usize, time_limit: Option<Duration>) -> usize {
     // Return 0 at once in two cases. The first is a transaction that has written something, because its
     // writes are not replicated yet. The second is a script that was forwarded from another node, because the
@@ -88,9 +88,9 @@ async fn wait_for_acknowledgments(cx: &CommandContext, wanted: usize, time_limit
     count()
 }
 
-/// Refreshes the receipts that `connection` has from `ledger`, until they show `wanted` acknowledgments or
-/// their counts can no longer rise. Each ledger is polled separately, so that a ledger on an unresponsive
-/// node does not delay the polling of the other ledgers.
+/// Refreshes the receipts that `connection` has from `ledger`, until they show `required_acks`
+/// acknowledgments or their counts can no longer rise. Each ledger is polled separately, so that a ledger on
+/// an unresponsive node does not delay the polling of the other ledgers.
 async fn poll(cx: &CommandContext, connection: &Connection, ledger: LedgerId, wanted: usize) {
     let pending = || connection.session.borrow().acknowledgments.of_ledger(ledger);
     let is_enough = || pending().count().is_none_or(|acked| acked >= wanted);

@@ -33,8 +33,8 @@ const SCANS_MAX: usize = 10;
 const VALUE_TYPE: &str = "application/octet-stream";
 
 impl Caller<'_> {
-    /// Parses the query of `request`, which may contain the parameters `allowed_names`, and authorizes the
-    /// request as the Redis command `command`.
+    /// Parses the query string of `request`, which may contain only the parameters in `allowed_names`, and
+    /// checks that the user may run `command`, the Redis command that is equivalent to the request.
     fn parse_and_authorize<B>(
         &self,
         request: &Request<B>,
@@ -94,7 +94,7 @@ pub async fn list_keys<B>(caller: &Caller<'_>, request: &Request<B>) -> Result<H
     Ok(ok_response("application/json", Bytes::from_owner(body)))
 }
 
-/// `/kv/{key}`: dispatches a request for one key by its method.
+/// `/kv/{key}`: passes a request for one key to the handler for its HTTP method.
 pub async fn handle_key(caller: &Caller<'_>, request: Request<Incoming>) -> Result<HttpResponse, Problem> {
     let path = request.uri().path().strip_prefix("/kv/").unwrap_or_default().to_owned();
     let key = request::percent_decoded(&path);
@@ -224,7 +224,7 @@ async fn delete<B>(caller: &Caller<'_>, request: &Request<B>, key: &[u8]) -> Res
     };
     match cx.rmw(params.db, key, &rmw).await? {
         // A delete with a context removes only the siblings that the client has seen. It succeeds even if
-        // none of those are left.
+        // none of those siblings still exists.
         _ if context.is_some() => no_content(None),
         RmwReply::Integer(0) if condition == Precondition::Always => {
             Err(Problem::new(StatusCode::NOT_FOUND, "the key does not exist"))

@@ -55,11 +55,12 @@ type HttpResponse = Response<Full<Bytes>>;
 #[derive(Default)]
 pub struct HttpState {
     pub requests_in_flight: Cell<usize>,
-    /// Held while metrics are rendered.
+    /// Held while metrics are rendered, so that the worker renders them for only one request at a time.
     render_lock: Arc<Mutex<()>>,
 }
 
-/// Counts one request as in flight until the guard is dropped, which also happens if the client disconnects.
+/// Counts one request as in flight until the guard is dropped. The guard is also dropped if the client
+/// disconnects before the request has finished.
 struct InFlightGuard<'a>(&'a Cell<usize>);
 
 impl<'a> InFlightGuard<'a> {
@@ -180,7 +181,7 @@ impl HttpSession {
         ok_response(prometheus::TEXT_FORMAT, rendered.unwrap_or_default())
     }
 
-    /// Identifies the user of `request`, by the same rules as on the RESP port.
+    /// Authenticates the sender of `request`, by the same rules as on the RESP port.
     fn authenticate<B>(&self, request: &Request<B>) -> Result<Caller<'_>, Problem> {
         let config = self.worker.config();
         if protected_mode_denies(&config, self.client_ip) {
@@ -245,14 +246,14 @@ struct Caller<'a> {
 }
 
 impl Caller<'_> {
-    /// Checks that the user's current ACL rules allow `request`, which is the Redis command that is
-    /// equivalent to the HTTP request.
+    /// Checks that the user's current ACL rules allow `command_args`, the name and arguments of the Redis
+    /// command that is equivalent to the HTTP request.
     fn authorize(&self, request: &[&[u8]]) -> Result<(), Problem> {
         let (node, users) = (self.session.worker.node(), &self.session.connections.shared.users);
         let Some(user) = users.restrictions(self.user) else { return Ok(()) };
         let request: Arguments = request.iter().collect();
         let command = table::find_by_args(request.args())
-            .expect("an HTTP request corresponds to a command of the table");
+            .expect("every HTTP request maps to a command in the command table");
         authorize(node, &users.log, &user, (command, request.args()), CommandOrigin::TopLevel, || {
             self.session.client_info()
         })

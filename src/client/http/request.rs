@@ -24,11 +24,12 @@ const PAGE_KEYS_DEFAULT: usize = 1_000;
 #[derive(Debug, PartialEq)]
 pub struct QueryParams {
     pub db: u8,
-    /// The number of databases, which limits `db`.
+    /// The number of databases. `db` must be less than this number.
     databases: usize,
     pub levels: Levels,
     /// The value's time to live, in milliseconds.
     pub ttl_ms: Option<u64>,
+    /// Only keys that begin with this prefix are listed.
     pub prefix: Vec<u8>,
     pub cursor: u64,
     /// The `limit` parameter: the requested number of keys in a page.
@@ -49,7 +50,7 @@ pub enum Precondition {
 }
 
 impl QueryParams {
-    /// Parses `query`, which may contain only the parameters `allowed_names`. `levels` are the default
+    /// Parses `query`, which may contain only the parameters in `allowed_names`. `levels` are the default
     /// consistency levels.
     pub fn parse(
         query: Option<&str>,
@@ -148,8 +149,8 @@ fn parse_etag(etag: &str) -> Option<Version> {
     Some(Version { hlc: Hlc(number(digits.get(..16)?)?), node: number(digits.get(16..)?)? })
 }
 
-/// Whether `If-None-Match` is `*` or lists the ETag of `current`, which means that the client's cached value
-/// is up to date.
+/// Whether `If-None-Match` is `*` or lists the ETag of `current_version`, which means that the client's
+/// cached value is up to date.
 pub fn is_not_modified(headers: &HeaderMap, current: Version) -> bool {
     let etags = headers.get(header::IF_NONE_MATCH).and_then(|etags| etags.to_str().ok()).unwrap_or_default();
     etags

@@ -1,5 +1,5 @@
-//! Histograms of command durations, in which a reported duration exceeds the actual one by at most one
-//! eighth.
+//! Histograms of command durations. A duration that is read from a histogram is rounded up, and exceeds the
+//! actual duration by at most 12.5 percent.
 
 use histogram::{AtomicHistogram, Config, Histogram};
 use serde::{Deserialize, Serialize};
@@ -47,8 +47,8 @@ impl Default for DurationHistogram {
 }
 
 /// The serialized form: the count of each bucket. The histograms that nodes exchange cover only the calls of
-/// the last few seconds, so a count fits in a `u32`. Because each count is limited to a `u32`, the node that
-/// receives the histograms also cannot overflow a `u64` when it adds up the counts.
+/// the last few seconds, so a count fits in a `u32`. Limiting the counts to `u32` also ensures that their sum
+/// cannot overflow a `u64` on the node that receives the histograms.
 impl From<DurationHistogram> for Vec<u32> {
     fn from(durations: DurationHistogram) -> Vec<u32> {
         durations.0.as_slice().iter().map(|count| u32::try_from(*count).unwrap_or(u32::MAX)).collect()
@@ -81,8 +81,9 @@ impl DurationHistogram {
         DurationHistogram(self.0.wrapping_sub(&earlier.0).expect("all histograms have the same buckets"))
     }
 
-    /// The duration in microseconds that a `fraction` (0 to 1) of all calls did not exceed, rounded up to the
-    /// end of its bucket; 0 if there were no calls.
+    /// The given quantile of the durations, in microseconds, rounded up to the end of its bucket. `fraction`
+    /// is between 0 and 1: for example, 0.99 selects the 99th percentile. Returns 0 if the histogram is
+    /// empty.
     pub fn quantile(&self, fraction: f64) -> u64 {
         let bucket = self.0.quantile_bucket(fraction).expect("a quantile is between 0 and 1");
         bucket.map_or(0, |bucket| bucket.end() + 1)
@@ -95,7 +96,7 @@ impl DurationHistogram {
     }
 
     /// The cumulative counts for `LATENCY HISTOGRAM`: `(2^k, calls that took at most 2^k microseconds)`, for
-    /// each power at which the count increases.
+    /// each power of two whose count is greater than that of the previous power.
     pub fn powers_of_two(&self) -> Vec<(u64, u64)> {
         let counts = (0..=32).map(|exponent| (1 << exponent, self.at_most_power_of_two(exponent)));
         let mut out: Vec<(u64, u64)> = counts.filter(|(_, count)| *count > 0).collect();

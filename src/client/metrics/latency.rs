@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, VecDeque};
 
 use parking_lot::Mutex;
 
-/// The number of spikes stored per event, as in Redis.
+/// The maximum number of spikes that are stored for each kind of event. Redis has the same limit.
 const SPIKES_MAX: usize = 160;
 
-/// The highest latency of an event within one second.
+/// The highest latency that one kind of event reached within one second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Spike {
     pub unix_seconds: u64,
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn history_is_bounded() {
+    fn the_history_keeps_only_the_newest_spikes() {
         let monitor = LatencyMonitor::default();
         for second in 0..200 {
             monitor.record(1, "commit", 2000, second);

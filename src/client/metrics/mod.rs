@@ -24,7 +24,7 @@ use durations::DurationRecorder;
 use latency::LatencyMonitor;
 
 /// The maximum number of distinct error codes in INFO, as in Redis. An error's *code* is its first word. Once
-/// the limit is reached, errors with new codes are not counted, except for those in [`SERVER_ERROR_CODES`].
+/// the limit is reached, an error with a new code is counted only if that code is in [`SERVER_ERROR_CODES`].
 const ERROR_CODES_MAX: usize = 128;
 /// The maximum length of an error code. A longer code, which only a Lua script can produce, is truncated.
 const ERROR_CODE_CHARS_MAX: usize = 32;
@@ -98,13 +98,14 @@ struct Baseline {
 /// The statistics of one command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CommandStats {
-    /// The command's name. A subcommand's name includes its container command: `config|get`.
+    /// The command's name. A subcommand's name includes the name of its parent command, as in `config|get`.
     pub name: &'static str,
     /// The number of executions.
     pub calls: u64,
     /// The total duration of all calls in microseconds, from arrival to reply.
     pub micros: u64,
-    /// The number of calls rejected before execution, for example with NOAUTH or before bootstrap.
+    /// The number of calls that were rejected before execution, for example because the client had not
+    /// authenticated or the cluster had not bootstrapped yet.
     pub rejected: u64,
     /// The number of calls that returned an error.
     pub failed: u64,
@@ -160,7 +161,8 @@ impl WorkerMetrics {
         command_counters.latency.get_or_init(DurationRecorder::default).record(micros);
     }
 
-    /// Counts a command that was rejected before execution, for example with NOAUTH or before bootstrap.
+    /// Counts a command that was rejected before execution, for example because the client had not
+    /// authenticated or the cluster had not bootstrapped yet.
     pub fn count_rejected(&self, command: &Command) {
         if let Some(command_counters) = self.counters.commands.get(command.index()) {
             add(&command_counters.rejected, 1);
@@ -194,7 +196,7 @@ impl WorkerMetrics {
 }
 
 impl Metrics {
-    /// Creates the statistics of a node with `workers` workers.
+    /// Creates the statistics of a node with `worker_count` workers.
     pub fn new(workers: usize) -> Metrics {
         let new_counters = || {
             Arc::new(WorkerCounters {
@@ -244,13 +246,14 @@ impl Metrics {
         }
     }
 
-    /// Error replies by code since the last reset (INFO errorstats).
+    /// The number of error replies with each code since the last CONFIG RESETSTAT, for `INFO errorstats`.
     pub fn errors(&self) -> Vec<(String, u64)> {
         self.errors.lock().iter().map(|(code, count)| (code.clone(), *count)).collect()
     }
 
-    /// Error replies by code for `/metrics`, which needs no authentication. A script can put stored data into
-    /// its own error codes, so such codes are not revealed, and are counted together as `OTHER`.
+    /// The number of error replies with each code, for `/metrics`, which needs no authentication. An error
+    /// code that a script has produced could contain stored data. Codes that are not in
+    /// [`SERVER_ERROR_CODES`] are therefore not revealed, and are counted together as `OTHER`.
     pub fn public_errors(&self) -> BTreeMap<&'static str, u64> {
         let mut counts = BTreeMap::new();
         for (code, count) in &*self.errors.lock() {
@@ -260,7 +263,8 @@ impl Metrics {
         counts
     }
 
-    /// The commands that were called or rejected since the last CONFIG RESETSTAT, sorted by name.
+    /// The statistics of the commands that were called or rejected since the last CONFIG RESETSTAT, sorted by
+    /// name.
     pub fn commands(&self) -> Vec<CommandStats> {
         let baseline = self.reset_baseline.lock();
         let current = self.commands_since_start();
@@ -372,7 +376,7 @@ impl CommandStats {
         }
     }
 
-    /// What was counted since `earlier`.
+    /// The difference between these statistics and the snapshot `earlier`.
     pub fn since(&self, earlier: &CommandStats) -> CommandStats {
         CommandStats {
             name: self.name,

@@ -2,8 +2,8 @@
 //! node, `GYRE ALL` runs a diagnostic command on each node, and [`monitor`] streams the commands that all
 //! nodes receive.
 //!
-//! The node that receives the request queries all other nodes over the existing peer links. Data is collected
-//! only on demand.
+//! The node that receives the request queries all other nodes over the existing peer links. Monitoring data
+//! is collected only when a client asks for it.
 
 pub mod monitor;
 pub mod overview;
@@ -83,7 +83,8 @@ async fn query_all_nodes(cx: &CommandContext, request: &[&[u8]]) -> Vec<(Member,
     join_all(members.into_iter().map(query)).await
 }
 
-/// This node's response to a request from [`query_all_nodes`]. It is empty if the request type is unknown.
+/// This node's response to a request from [`query_all_nodes`]. The response is empty if the request type is
+/// unknown.
 pub async fn handle_request(
     worker: &Rc<Worker>,
     connections: &Rc<Connections>,

@@ -25,12 +25,12 @@ use crate::worker::Tick;
 use crate::worker::node::{Node, wall_us};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// A node frees a monitor's buffer if it has received no poll for that monitor for this long. The timeout is
-/// generous, because the next poll is sent only after all nodes have responded or timed out. One slow node
+/// If a node receives no poll with a monitor's ID for this long, it frees that monitor's buffer. The timeout
+/// is generous, because the next poll is sent only after all nodes have responded or timed out. One slow node
 /// therefore lengthens the time between polls for all nodes.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Once a monitor's buffer has this size, the lines of further commands are dropped, and only their number is
-/// reported.
+/// Once a monitor's buffer has reached this size, further lines are dropped, and the monitor is told only how
+/// many were dropped.
 const BUFFER_BYTES_MAX: usize = 1 << 20;
 
 /// The lines that this node has buffered for each monitor, by monitor ID.
@@ -59,6 +59,8 @@ impl Monitors {
         lines
     }
 
+    /// Replaces the buffer of `monitor_id` with an empty one, and returns the old buffer. Also frees the
+    /// buffers of other monitors whose polls have stopped.
     fn swap_buffer(&self, monitor_id: &[u8], now: MonoMicros) -> MonitorBuffer {
         let mut buffers = self.buffers.lock();
         buffers.retain(|other, buffer| other == monitor_id || now.since(buffer.last_poll) < IDLE_TIMEOUT);
@@ -129,8 +131,8 @@ async fn fetch_lines(cx: &CommandContext, monitor_id: u64) -> Vec<u8> {
 }
 
 impl Session {
-    /// Tries to start a request, and reports it to the monitors if the request did start. A request that has
-    /// to wait is reported on the later attempt that starts it.
+    /// Tries to start a request, and if it starts, reports it to the monitors. A request that has to wait is
+    /// reported later, when it finally starts.
     #[inline]
     pub(in crate::client) fn dispatch_monitored(&mut self, args: Args<'_>, tick: &mut Tick<'_>) -> Dispatch {
         let dispatch = self.dispatch(args, tick);

@@ -35,7 +35,7 @@ pub struct Overview {
     pub ring: Vec<(u16, u16, usize)>,
     pub nodes: Vec<NodeOverview>,
     pub traffic: TrafficStats,
-    /// Each command's name and traffic, the most frequent first.
+    /// Each command's name and traffic, starting with the most frequently called command.
     pub commands: Vec<(String, TrafficStats)>,
     pub hot_keys: Vec<HotKeyStats>,
     /// The entries of all nodes' slow logs, the newest first.
@@ -50,12 +50,13 @@ pub struct NodeOverview {
     pub rack: Option<String>,
     /// The version of Gyre that the node runs.
     pub version: String,
-    /// The node's problem if it has one, such as `down`. Otherwise its membership state, such as `active`.
+    /// If the node is unhealthy, a word that describes the problem, such as `down`. Otherwise the node's
+    /// membership state, such as `active`.
     pub state: String,
     /// The percentage of slots for which the node is a replica.
     pub ownership_percent: f64,
     /// How much the node has received so far, as a percentage of all the data that the current ring
-    /// transition moves to it. `None` if the node has nothing left to receive.
+    /// transition moves to the node. `None` if the node has nothing left to receive.
     pub streamed_percent: Option<u64>,
     pub traffic: TrafficStats,
     /// The node's resource usage and replication backlog; `None` if the node has not responded.
@@ -65,6 +66,7 @@ pub struct NodeOverview {
 /// Call rates and latency percentiles.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct TrafficStats {
+    /// The number of calls per second.
     pub per_second: f64,
     pub errors_per_second: f64,
     pub p50_us: Option<u64>,

@@ -15,8 +15,8 @@ use crate::client::metrics::{CommandStats, DurationHistogram, Metrics};
 use crate::client::slowlog;
 
 /// Rates are computed from two samples of the counters: one for the current report, and one that was taken
-/// for the previous report. If the previous sample is younger than this, the previous rates are reported
-/// again.
+/// for the previous report. The time between the two is the *window*. If the previous sample is younger than
+/// this, the previous rates are reported again.
 const WINDOW_MIN: Duration = Duration::from_millis(900);
 /// If the previous sample is older than this, it is discarded, because the rates would not describe the
 /// current load.
@@ -62,6 +62,7 @@ pub struct NodeLoad {
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct CommandTraffic {
     pub name: String,
+    /// The number of calls per second.
     pub per_second: f64,
     pub errors_per_second: f64,
     pub durations: DurationHistogram,
@@ -190,8 +191,7 @@ impl Sample {
     }
 }
 
-/// Escapes bytes that a client has supplied, such as a key name, so that they are safe to print on a
-/// terminal.
+/// Escapes client-supplied bytes, such as a key name, so that they are safe to print on a terminal.
 fn printable(bytes: &[u8]) -> String {
     let chunks = bytes.utf8_chunks();
     chunks

@@ -27,7 +27,7 @@ fn a_reply_that_exceeds_the_budget_becomes_an_error_that_says_whether_the_comman
 }
 
 #[test]
-fn small_replies_that_exceed_the_budget_keep_further_commands_waiting() {
+fn small_replies_that_exceed_the_budget_are_kept_but_no_further_command_starts() {
     let mut pipeline = Pipeline::starting_at(0, MemoryBudget::new(0).reservation());
     while pipeline.has_capacity() {
         let sequence = pipeline.begin(pending(1, Access::Read));
@@ -72,7 +72,7 @@ fn replies_are_sent_in_request_order() {
 }
 
 #[test]
-fn pubsub_messages_are_ordered_relative_to_replies_and_long_messages_are_not_copied_at_once() {
+fn a_pubsub_message_can_wait_for_a_pending_reply_and_a_long_message_is_copied_only_when_sent() {
     let (short, long) = (Bytes::from_static(b">m"), Bytes::from(vec![b'>'; SHARED_BYTES_MIN + 1]));
     let mut pipeline = pipeline();
     pipeline.write_message(&short, Resp::Two, false);
@@ -89,7 +89,7 @@ fn pubsub_messages_are_ordered_relative_to_replies_and_long_messages_are_not_cop
 }
 
 #[test]
-fn a_read_waits_only_for_writes_to_the_same_key() {
+fn a_blind_write_in_flight_delays_barriers_and_all_commands_on_its_key_except_blind_writes() {
     let mut pipeline = pipeline();
     let write = pipeline.begin(pending(1, Access::BlindWrite));
     assert!(pipeline.may_start(2, Access::Read));
@@ -154,7 +154,7 @@ fn no_command_starts_while_too_many_replies_are_queued_behind_an_unfinished_comm
 }
 
 #[test]
-fn the_expected_reply_size_follows_the_sizes_of_recent_replies() {
+fn the_expected_reply_size_adapts_to_the_sizes_of_recent_replies() {
     let mut pipeline = pipeline();
     let mut read = || {
         let sequence =
@@ -162,6 +162,7 @@ fn the_expected_reply_size_follows_the_sizes_of_recent_replies() {
         (sequence, pipeline.has_capacity())
     };
     let (first, _) = read();
+    // The two extra reads are `first` and the read that uses up the capacity, which `take_while` drops.
     let started_count =
         1 + std::iter::from_fn(|| Some(read())).take_while(|(_, has_capacity)| *has_capacity).count() + 1;
     assert_eq!(started_count, REPLY_BYTES_MAX / INITIAL_EXPECTED_BYTES, "no reply size is known yet");

@@ -4,7 +4,7 @@ use gyre_scripting::{ScriptSource, Sha};
 use gyre_storage::Hlc;
 use lru::LruCache;
 
-/// The maximum number of scripts that a node caches because clients sent them with EVAL. Redis 7.4 has the
+/// The maximum number of scripts from EVAL that a node caches. Redis 7.4 has the
 /// same limit.
 pub const EVALUATED_MAX: usize = 500;
 /// The maximum total size of the scripts in each of the cache's two partitions. One partition holds the
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn eval_evicts_the_least_recently_used_script_but_never_one_from_script_load() {
+    fn a_script_from_eval_evicts_the_least_recently_used_one_but_never_one_from_script_load() {
         let mut cache = ScriptCache::default();
         let (loaded, busy, idle) = (script(0, 0), script(1, 0), script(2, 0));
         cache.insert(&loaded, Provenance::Evaluated, Hlc(0));

@@ -107,7 +107,7 @@ async fn check_syntax(cx: &CommandContext, source: &ScriptSource) -> Result<(), 
         .map(|_| ())
 }
 
-/// The reply of a finished script, or its error.
+/// The reply of a finished script. Returns `Err` if the script failed or returned an error reply.
 fn into_reply(output: ScriptOutput) -> Result<Reply, CommandError> {
     match output.result {
         Ok(Reply::Error(error)) => Err(CommandError::Text(error)),
@@ -151,7 +151,7 @@ async fn call_command(
         Err(_) => {
             return Reply::error(match table::lookup(arguments.get(0)) {
                 None => "ERR Unknown Redis command called from script",
-                // The command exists, but Gyre does not have the requested subcommand.
+                // The command exists, but Gyre does not support the requested subcommand.
                 Some(container)
                     if matches!(container.handler, Handler::Subcommands) && arguments.len() > 1 =>
                 {

@@ -29,8 +29,9 @@ pub enum ScriptRequest {
     /// Kills the scripts of an abandoned transaction, which is one whose client has disconnected. A script is
     /// killed only if it has run for at least [`SLOW_AFTER`](super::running::SLOW_AFTER).
     KillAbandoned { txn_id: u64 },
-    /// Asks for the [longest-running](super::running::RunningScripts::longest) script. The reply is the
-    /// number of milliseconds since the script started, as 8 big-endian bytes, followed by the script's name.
+    /// Asks for the [longest-running](super::running::RunningScripts::longest_running) script. The reply is
+    /// the number of milliseconds since the script started, as 8 big-endian bytes, followed by the script's
+    /// name.
     Longest,
 }
 

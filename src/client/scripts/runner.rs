@@ -22,7 +22,7 @@ const TIME_SLICE: Duration = Duration::from_millis(2);
 /// The Lua interpreters of one worker.
 pub struct Interpreters {
     idle: RefCell<Vec<Interpreter>>,
-    /// Limits the number of running scripts to [`RUNNING_MAX`].
+    /// Limits the number of running scripts to [`RUNNING_SCRIPTS_MAX`].
     permits: Semaphore,
     /// A script holds this lock while it yields to the event loop. Long-running scripts therefore take turns:
     /// each iteration of the event loop resumes only one of them, so that together they delay the worker's

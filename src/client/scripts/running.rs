@@ -125,9 +125,9 @@ impl RunningScripts {
     }
 }
 
-/// Watches the client of `cx` while `txn` runs. Once the client has disconnected, this function stops those
-/// of the transaction's scripts that have run for at least [`SLOW_AFTER`], on whichever node they are
-/// running. The future never completes, so the caller must drop it when the transaction ends.
+/// Watches for a disconnect of the client of `cx` while `txn` runs. Once the client has disconnected, this
+/// function stops those of the transaction's scripts that have run for at least [`SLOW_AFTER`], on whichever
+/// node they are running. The future never completes, so the caller must drop it when the transaction ends.
 pub async fn stop_when_abandoned(cx: &CommandContext, txn: &TransactionRequest) -> Infallible {
     if txn.runs_scripts() {
         tokio::time::sleep(SLOW_AFTER).await;

@@ -1,9 +1,10 @@
 //! Makes the text of a script available to every node.
 //!
 //! SCRIPT LOAD stores a script in the cluster, as a key of [`SCRIPTS_DB`]. EVAL writes nothing to disk: the
-//! node that runs the script only caches it. So that the script survives the loss of one node, it is also
-//! sent to the caches of the nodes that would be its replicas if SCRIPT LOAD had stored it. EVALSHA looks for
-//! a script in the local cache, then in [`SCRIPTS_DB`], and then in the caches of all other nodes.
+//! node that runs the script only caches it. That node also sends the script to the caches of a few other
+//! nodes, so that the script survives the loss of one node. Those are the nodes that would be the script's
+//! replicas if SCRIPT LOAD had stored it. EVALSHA looks for a script in the local cache, then in
+//! [`SCRIPTS_DB`], and then in the caches of all other nodes.
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering;

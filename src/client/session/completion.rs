@@ -34,7 +34,8 @@ impl Session {
         }
     }
 
-    /// Completes the command with the number `sequence`. `index` is the command's position in its batch.
+    /// Completes the command with the number `sequence`. `index_in_batch` is the command's position in its
+    /// batch.
     fn complete_one(
         &mut self,
         sequence: u32,
@@ -53,7 +54,7 @@ impl Session {
             let micros = self.record_metrics(command, started_us, tick);
             if slowlog::is_slow(tick.config, micros) {
                 // This command ran on the fast path (without a task), which does not keep the arguments.
-                // Copying them would slow down every command, and only a few commands reach the slow log.
+                // Copying the arguments would slow down every command, although few commands are ever logged.
                 let args = [command.name.to_uppercase().into_bytes(), slowlog::ARGUMENTS_OMITTED.to_vec()];
                 self.log_slow(micros, args.iter().map(Vec::as_slice), tick);
             }
@@ -83,8 +84,8 @@ impl Session {
         arguments: &Arguments,
         tick: &mut Tick<'_>,
     ) {
-        // It is safe to clear `is_subscribing` unconditionally. A command that sets the flag runs alone on
-        // its connection, so if the flag is set, that command is the one that is completing now.
+        // It is safe to clear `is_changing_subscriptions` unconditionally. A command that sets the flag runs
+        // alone on its connection, so if the flag is set, that command is the one that is completing now.
         self.is_subscribing = false;
         let write = |writer: &mut Writer<'_>| {
             reply.write(writer);

@@ -14,7 +14,7 @@ const READ_BYTES_START: usize = 16 << 10;
 /// An empty read buffer larger than this is freed.
 const IDLE_BUFFER_BYTES_MAX: usize = 256 << 10;
 /// Determines when the buffer grows to the full size of a large request in one step: as soon as the ratio of
-/// missing bytes to received bytes is at most this value. The step is taken early because growing a buffer
+/// missing bytes to received bytes is at most this value. The buffer grows this early because growing it
 /// copies its contents. If the buffer grew after most of the request had arrived, the request would briefly
 /// be in memory twice.
 const PREALLOCATE_RATIO_MAX: usize = 8;

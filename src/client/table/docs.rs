@@ -45,6 +45,7 @@ fn container_help(container: &Command) -> Reply {
     Reply::Array(lines.into_iter().map(Reply::simple).collect())
 }
 
+/// The name and the documentation of `command`, as one entry of the map that `COMMAND DOCS` returns.
 fn entry(command: &Command) -> (Reply, Reply) {
     let mut pairs = vec![
         ("summary", Reply::text(command.summary)),
@@ -156,7 +157,7 @@ mod tests {
     fn the_syntax_of_every_command_parses_and_matches_its_arity() {
         for command in all() {
             let tree =
-                syntax::parse(command.arguments).unwrap_or_else(|| panic!("bad syntax of {}", command.name));
+                syntax::parse(command.arguments).unwrap_or_else(|| panic!("bad syntax in {}", command.name));
             let names = command.name.split('|').count();
             let required: usize = tree.iter().filter(|argument| !argument.optional).map(min_arg_count).sum();
             if command.subcommands().is_empty() && command.name != "debug" {

@@ -46,7 +46,8 @@ fn command_lists() -> String {
     text
 }
 
-/// The line for one command, with its summary or its subcommands.
+/// The line for one command. It lists the command's subcommands if there are any, and otherwise gives the
+/// command's summary.
 fn line(command: &Command) -> String {
     let name = command.name.to_ascii_uppercase();
     let summary = command.summary.trim_end_matches('.');

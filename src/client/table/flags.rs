@@ -3,7 +3,7 @@
 /// A set of command flags, ACL categories or key flags.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FlagSet {
-    /// One bit for each entry of `names`.
+    /// Bit `i` is set if the set contains the flag `names[i]`.
     bits: u32,
     /// All possible flags, in the order in which `COMMAND` prints them.
     names: &'static [&'static str],

@@ -8,7 +8,7 @@ use super::{Command, KeyLocation, KeySpec, all, in_category, lookup, resolve, to
 
 /// The maximum number of command names in one `COMMAND INFO` or `COMMAND DOCS` request. A limit is needed
 /// because each name adds kilobytes to the reply. The limit is higher than the number of commands, so a
-/// client can still ask for all of them at once.
+/// client can still name every command in one request.
 pub(super) const NAMES_MAX: usize = 1_024;
 pub(super) const TOO_MANY_NAMES: &str = "ERR too many command names: the limit is 1024";
 
@@ -74,6 +74,7 @@ fn legacy_range(specs: &[KeySpec]) -> (isize, isize, isize) {
     combined
 }
 
+/// One key spec as `COMMAND INFO` shows it.
 fn key_spec(spec: &KeySpec) -> Reply {
     let typed = |kind: &'static str, fields: Vec<(&str, Reply)>| {
         Reply::map([("type", Reply::text(kind)), ("spec", Reply::map(fields))])
@@ -167,8 +168,8 @@ pub fn get_keys(args: Args<'_>, with_flags: bool) -> Reply {
 
 impl Command {
     /// Like [`Command::keys`], but with the exact key flags for this request. The two functions return
-    /// different flags only for a key that is marked `variable_flags`. That mark means that the request's
-    /// options decide whether the key is read, written or both.
+    /// different flags only for a key whose spec has the flag `variable_flags`. That flag means that the
+    /// request's options decide whether the key is read, written or both.
     pub fn keys_with_access<'a>(&self, args: Args<'a>) -> impl Iterator<Item = (usize, FlagSet)> + use<'a> {
         self.keys(args).map(move |(index, flags)| {
             (index, if flags.contains("variable_flags") { variable_flags(args) } else { flags })
@@ -215,7 +216,7 @@ mod tests {
             "list" => list(args.from(2)),
             "getkeys" => get_keys(args.from(2), false),
             "getkeysandflags" => get_keys(args.from(2), true),
-            other => panic!("{other} is not a subcommand of this module"),
+            other => panic!("this module does not implement the subcommand {other}"),
         }
     }
 
@@ -231,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn command_and_command_count_cover_every_top_level_command() {
+    fn the_replies_to_command_and_command_count_include_every_top_level_command() {
         let Reply::Array(entries) = call(&["COMMAND"]) else { panic!("expected an array") };
         assert_eq!(call(&["COMMAND", "COUNT"]), Reply::count(entries.len()));
         assert_eq!(entries.len(), top_level().count());

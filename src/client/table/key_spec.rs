@@ -19,17 +19,18 @@ pub enum KeyLocation {
     /// Every `step`-th argument from `start` to the last key. If `last` is not negative, the last key is at
     /// `start + last`. A negative `last` counts from the end of the request, where -1 is the last argument.
     Range { start: usize, last: isize, step: usize },
-    /// The argument at index `count` gives the number of keys. The keys directly follow that argument.
+    /// The argument at `count_index` gives the number of keys. The keys directly follow that argument.
     Counted { count: usize },
-    /// One key, after a `keyword` at index `from` or later.
+    /// One key, which directly follows `keyword`. The search for the keyword starts at index `from`.
     AfterKeyword { keyword: &'static str, from: usize },
     /// One key, after a `keyword` that may be anywhere among the options, as in `SORT … STORE key`. The
     /// operands of the other options (the arguments that follow their keywords) can be any text, including
     /// the keyword, so a simple search cannot find the key. `COMMAND INFO` therefore reports this location as
     /// `unknown`, as Redis does.
     AfterKeywordAnywhere { keyword: &'static str },
-    /// The first half of the arguments after a `keyword` at index `from` or later. The second half holds one
-    /// value for each key, as in `XREAD STREAMS key1 key2 id1 id2`.
+    /// The keys are the first half of the arguments that follow `keyword`. The second half holds one value
+    /// for each key, as in `XREAD STREAMS key1 key2 id1 id2`. `from` is the index at which `COMMAND INFO`
+    /// tells clients to start searching for the keyword.
     FirstHalfAfterKeyword { keyword: &'static str, from: usize },
     /// The keys are not among the arguments. Their names are derived from stored data, as in
     /// `SORT … BY pattern`, which substitutes each element into the pattern.
@@ -55,9 +56,9 @@ impl KeySpec {
             KeyLocation::AfterKeyword { keyword, from } => key_range_after(args, keyword, from),
             KeyLocation::AfterKeywordAnywhere { keyword } => key_range_after(args, keyword, 2),
             KeyLocation::FirstHalfAfterKeyword { keyword, .. } => {
-                // The search starts at index 1 and ignores `from`. The command table has the same value of
-                // `from` as Redis. For XREADGROUP, that value assumes that `GROUP group consumer` comes
-                // first, but the options may be in any order.
+                // The search starts at index 1 instead of at `from`, whose value is copied from Redis. For
+                // XREADGROUP, that value assumes that `GROUP group consumer` comes first. The options may be
+                // in any order, however, so a search that started at `from` could miss the keyword.
                 let found = options(args, 1).find(|index| is(args.arg(*index), keyword));
                 let first = found.map_or(args.len(), |index| index + 1);
                 (first, first + (args.len() - first) / 2, 1)
@@ -150,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_ends_at_its_last_key_or_at_the_last_argument() {
+    fn the_end_of_a_key_range_is_relative_to_its_start_or_to_the_end_of_the_request() {
         assert_eq!(indexes(keys(1, 0, 1, "RO"), 3), [1]);
         assert_eq!(indexes(keys(1, 1, 1, "RO"), 4), [1, 2]);
         assert_eq!(indexes(keys(1, -1, 1, "RO"), 4), [1, 2, 3]);
@@ -175,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn the_keys_of_xread_are_the_first_half_of_the_arguments_after_streams() {
+    fn the_keys_of_xread_are_the_first_half_of_the_arguments_after_the_streams_keyword() {
         let streams = first_half_after("STREAMS", 1, "RO");
         assert_eq!(indexes_of(streams, "XREAD COUNT 2 streams a b 0 0"), [4, 5]);
         assert_eq!(indexes_of(streams, "XREAD STREAMS a 0 0"), [2]);
@@ -193,7 +194,7 @@ mod tests {
         assert!(indexes_of(store, "SORT k GET STORE d").is_empty());
     }
 
-    /// Every request that consists of `start`, followed by one to `count_max` words from `tokens`. Words may
+    /// Every request that consists of `prefix`, followed by one to `count_max` words from `tokens`. Words may
     /// repeat.
     fn requests(start: &str, tokens: &[&str], count_max: usize) -> Vec<String> {
         let (mut all, mut longest) = (Vec::new(), vec![start.to_owned()]);
@@ -208,8 +209,8 @@ mod tests {
     }
 
     /// Asserts that the key specs find every key that each of the `requests` accesses. A key that the specs
-    /// missed would escape the ACL check. `accessed` finds the accessed keys with the command's own parser,
-    /// and returns `None` for a request that is invalid or has none of the keys that the test looks for.
+    /// missed would escape the ACL check. `accessed_keys` finds the keys with the command's own parser, and
+    /// returns `None` for a request that is invalid or has none of the keys that the test looks for.
     fn assert_all_keys_are_found(requests: &[String], accessed: impl Fn(&[&[u8]]) -> Option<Vec<Vec<u8>>>) {
         let mut valid = 0;
         for request in requests {

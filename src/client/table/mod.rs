@@ -72,7 +72,8 @@ pub struct Command {
     tips: &'static [&'static str],
     /// Which arguments are keys.
     keys: &'static [KeySpec],
-    /// Whether the command is never reported as slow, because it waits on purpose, as WAIT does.
+    /// Whether the command is never reported as slow. This is set for commands whose purpose is to wait, such
+    /// as WAIT.
     pub is_latency_exempt: bool,
     /// Whether the command must run alone on its connection: it waits for all earlier commands, and all later
     /// commands wait for it. Without this flag, a request that names exactly one key may run at the same time
@@ -93,8 +94,8 @@ pub struct Command {
     arguments: &'static str,
     /// The command's index in the table. It is set when the table is built.
     index: usize,
-    /// The number of subcommands. Their entries directly follow the command's entry. The number is set when
-    /// the table is built.
+    /// The number of subcommands, which is set when the table is built. The entries of the subcommands
+    /// directly follow this entry.
     subcommands: usize,
 }
 
@@ -228,7 +229,8 @@ impl Command {
         matches!(self.name, "exec" | "discard" | "multi" | "watch" | "quit" | "reset")
     }
 
-    /// Whether the command operates only on data, and so needs no state of its connection.
+    /// Whether the command operates only on data, and so does not need access to the state of the client's
+    /// connection.
     pub fn is_data_command(&self) -> bool {
         self.flags.contains("write") || self.flags.contains("readonly") || self.group == Group::Scripting
     }
@@ -319,7 +321,7 @@ impl Command {
 }
 
 impl Group {
-    /// The name in `COMMAND DOCS`.
+    /// The group's name in the reply of `COMMAND DOCS`.
     fn name(self) -> &'static str {
         match self {
             Self::Bitmap => "bitmap",

@@ -53,8 +53,8 @@ pub const EXEC_ABORT_PREFIX: &str = "EXECABORT Transaction discarded because of:
 /// The error for a request with too few or too many arguments.
 #[cold]
 pub fn wrong_arity(command: &Command) -> Reply {
-    // When EXEC is rejected, the queued commands are discarded. The error has a different prefix to tell the
-    // client about that.
+    // When EXEC is rejected, the queued commands are discarded. The error then starts with `EXECABORT`
+    // instead of `ERR`, so that the client knows that they were discarded.
     let code = if command.name == "exec" { EXEC_ABORT_PREFIX } else { "ERR" };
     Reply::Error(format!("{code} wrong number of arguments for '{}' command", command.name).into())
 }
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_command_error_quotes_at_most_128_bytes_each_of_the_name_and_the_arguments() {
+    fn the_error_for_an_unknown_command_truncates_the_name_and_the_argument_list_to_128_bytes_each() {
         let long = "x".repeat(200);
         let expected = format!(
             "ERR unknown command '{}', with args beginning with: '{}' '{}' ",

@@ -10,8 +10,8 @@
 //!        | TOKEN                                 a literal keyword
 //! ```
 //!
-//! A value without a type is a string, except that the names `key` and `pattern` imply the types `key` and
-//! `pattern`. Brackets mark an optional item, and a trailing `...` marks one that may repeat. An uppercase
+//! A value without a type is a string, unless its name is `key` or `pattern`, in which case the name is also
+//! its type. Brackets mark an optional item, and a trailing `...` marks one that may repeat. An uppercase
 //! word (`TOKEN` in the grammar) is a literal keyword, which either stands alone or introduces the value
 //! after it. Example: `key seconds:integer [condition:<NX|XX|GT|LT>]`.
 

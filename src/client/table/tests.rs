@@ -24,7 +24,7 @@ fn subcommands_follow_their_container_and_are_named_after_it() {
 /// Redis marks the commands that may add data with its `denyoom` flag, so `may_add_data` must agree with that
 /// flag.
 #[test]
-fn a_collection_command_needs_free_space_if_and_only_if_it_has_the_denyoom_flag() {
+fn a_collection_command_may_add_data_if_and_only_if_it_has_the_denyoom_flag() {
     for command in all() {
         let name = command.name.as_bytes();
         // Multi-key commands are skipped, because for some of them the name does not tell whether they add
@@ -115,7 +115,7 @@ proptest! {
     }
 
     #[test]
-    fn lookup_finds_a_name_if_and_only_if_it_is_a_top_level_command(name in any_arg()) {
+    fn lookup_succeeds_if_and_only_if_the_name_is_that_of_a_top_level_command(name in any_arg()) {
         let expected = top_level().find(|entry| entry.name.as_bytes().eq_ignore_ascii_case(&name));
         assert_eq!(lookup(&name).map(Command::index), expected.map(Command::index));
     }

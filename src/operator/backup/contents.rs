@@ -1,5 +1,5 @@
-//! Reads a backup: merges the nodes' checkpoints (the snapshots of their stores) and yields each key once, as
-//! a read from all replicas would return it.
+//! Reads a backup: merges the nodes' checkpoints (the snapshots of their stores) and yields each key once,
+//! with the record that a read from all replicas would return.
 
 use std::path::PathBuf;
 use std::{fs, io};
@@ -21,8 +21,9 @@ const PROGRESS_TEMPLATE: &str = "{bar:30} {percent:>3} % of the keys  {eta} left
 type SortKey = (u32, u8, Vec<u8>);
 
 impl Backup {
-    /// Calls `visit` with the database, name and record of each live key. Returns the number of live keys,
-    /// not counting those in the internal databases that hold scripts and ACL users.
+    /// Calls `visit` with the database, name and record of each live key (a key that is neither deleted nor
+    /// expired). Returns the number of live keys, not counting those in the internal databases that hold
+    /// scripts and ACL users.
     pub(super) fn for_each_key(
         &self,
         mut visit: impl FnMut(u8, &[u8], Record) -> Result<(), BackupError>,
@@ -64,8 +65,8 @@ impl Backup {
     }
 
     /// Checks that, for each slot, the backup has complete data from at least half of the replicas. Any
-    /// majority then includes one of those replicas, so the backup contains every write that a majority has
-    /// acknowledged.
+    /// majority of the slot's replicas then includes one of those replicas, so the backup contains every
+    /// write that a majority has acknowledged.
     fn check_replicas(&self, cursors: &[CheckpointCursor]) -> Result<(), BackupError> {
         let mut ranges = list_field(&self.manifest, "ranges").iter().peekable();
         for slot in 0..SLOTS {

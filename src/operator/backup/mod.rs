@@ -3,8 +3,8 @@
 //! file `backup.json` is the backup's *manifest*.
 //!
 //! ```text
-//! DIR/TIME/backup.json      the ring, each node's list of files, their checksums, and the time up to
-//!                           which the backup contains all deletes
+//! DIR/TIME/backup.json      the ring, each node's list of files, a checksum for each node (`sums`), and
+//!                           the time up to which the backup contains all deletes
 //! DIR/TIME/NODE/store/      the node's checkpoint; files shared with the previous backup are hard links
 //! DIR/.part/                the backup in progress
 //! ```
@@ -143,8 +143,8 @@ fn number_field(object: &Json, name: &'static str) -> Result<u64, BackupError> {
     object.get(name).and_then(Json::as_u64).ok_or(BackupError::Malformed { name })
 }
 
-/// Reads a field as a plain file name. Rejects paths, so that a node cannot choose where files are written on
-/// this machine.
+/// Reads a field as a plain file name. Rejects paths, so that a malicious node cannot make this program write
+/// files outside the backup directory.
 fn file_name(object: &Json, name: &'static str) -> Result<String, BackupError> {
     Some(field(object, name)).filter(|text| is_plain_name(text)).ok_or(BackupError::Malformed { name })
 }

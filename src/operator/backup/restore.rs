@@ -18,15 +18,16 @@ use crate::operator::import::server::databases;
 use crate::operator::import::sink::{self, Sink};
 use crate::operator::status::{NodeClient, field, json};
 
-/// A collection is sent in chunks of about this size, to keep the workers' event-loop iterations short.
+/// A collection is sent in chunks of about this many bytes, to keep the workers' event-loop iterations short.
 const CHUNK_BYTES: usize = 128 << 10;
 /// Approximate overhead of a row, in addition to its content.
 const ROW_OVERHEAD_BYTES: usize = 40;
 /// Interval at which [`check_age`] is repeated, because the backup may become too old during the restore.
 const AGE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Restores `dir` if it is a backup itself, and otherwise the newest backup in `dir`. With
-/// `allow_resurrection`, proceeds even if the backup is so old that deleted keys may reappear.
+/// Restores a backup into the cluster of the node `target`. `dir` is either one backup, or a directory of
+/// backups, of which the newest is restored. With `allow_resurrection`, proceeds even if the backup is so old
+/// that deleted keys may reappear.
 pub fn restore(target: &NodeClient, dir: &Path, allow_resurrection: bool) -> Result<(), BackupError> {
     let started = Instant::now();
     let backup = if dir.join(MANIFEST).exists() { Some(Backup::open(dir)?) } else { Backup::newest(dir)? };
@@ -54,8 +55,8 @@ pub fn restore(target: &NodeClient, dir: &Path, allow_resurrection: bool) -> Res
         })
     })?;
     let mut summary = sink.finish()?;
-    // Restore the ACL users last, because they replace the current ones, so the user that runs the restore
-    // may lose access.
+    // Restore the ACL users last, because they replace the cluster's current users. Afterward, the user that
+    // runs the restore may no longer have access.
     if let Some(users) = users {
         let mut sink = Sink::open(target, false)?;
         sink.send(0, b"ACL users", &users)?;
@@ -74,7 +75,7 @@ pub fn restore(target: &NodeClient, dir: &Path, allow_resurrection: bool) -> Res
              restore has added."
         );
     }
-    // `existing` counts the writes that the cluster has refused. In a restore, the reason is a later flush.
+    // The cluster skips a restored key only if the key's database was flushed after the backup.
     if summary.existing > 0 {
         println!(
             "Some or all keys were not restored, because they were flushed after the backup. Restore into a new cluster to recover them."
@@ -116,9 +117,9 @@ fn command(db: u8, key: &[u8], rows: &Record) -> redis::Cmd {
 
 /// Splits `record` into chunks whose union is `record`, and calls `send` with each.
 ///
-/// Chunks may arrive in any order, so each includes one live element of the collection (the shortest one).
-/// Otherwise a replica that has so far received only old tombstones could conclude that the key was deleted
-/// long ago, and tombstone GC would remove the key.
+/// Chunks may arrive in any order, so each chunk includes one live element of the collection (the shortest
+/// one). Otherwise a replica that has so far received only old tombstones could conclude that the key was
+/// deleted long ago, and tombstone GC would remove the key.
 fn send_in_chunks(
     key: KeyRef<'_>,
     record: &Record,

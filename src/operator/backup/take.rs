@@ -23,8 +23,9 @@ const PROGRESS_TEMPLATE: &str = "{bar:30} {bytes} of {total_bytes}  {bytes_per_s
 /// Timestamp format of a backup's name. Avoids colons, which `tar` and `scp` interpret as a host separator.
 const NAME_FORMAT: &str = "%Y-%m-%dT%H-%M-%S%.3fZ";
 
-/// Takes a backup of the cluster into `dir`. The backup is written to [`PARTIAL_DIR`], and is renamed only
-/// after it is complete and has been verified by reading every key.
+/// Takes a backup of the cluster that `client` connects to, and stores it in `dir`. The backup is written to
+/// the subdirectory [`PARTIAL_DIR`], and gets its final name only after it is complete and has been verified
+/// by reading every key.
 pub fn take(target: &NodeClient, dir: &Path) -> Result<(), BackupError> {
     if dir.to_string_lossy().contains("://") {
         return Err(BackupError::Url { dir: dir.to_path_buf() });
@@ -42,7 +43,8 @@ fn take_under_lock(target: &NodeClient, dir: &Path) -> Result<(), BackupError> {
     if partial_dir.exists() {
         fs::remove_dir_all(&partial_dir).map_err(file_error(&partial_dir))?;
     }
-    // Only the directory's owner may access it, because the backup contains all keys, regardless of ACLs.
+    // Only the directory's owner may access it, because the backup contains all keys, and ACLs do not protect
+    // files.
     DirBuilder::new().mode(0o700).create(&partial_dir).map_err(file_error(&partial_dir))?;
     let (mut sources, manifest) = create_checkpoints(target)?;
     let (previous, mut backup) = (Backup::newest(dir)?, Backup { dir: partial_dir, manifest });

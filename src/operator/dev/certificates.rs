@@ -36,7 +36,7 @@ impl DevCertificates {
         Ok(files)
     }
 
-    /// The TLS flags of a node that serves clients on `port`.
+    /// The TLS flags of `gyre server` for a node that serves clients on `port`.
     pub(super) fn flags(&self, port: u16) -> Vec<String> {
         let pairs = [
             ("--tls-port", port.to_string()),
@@ -49,7 +49,7 @@ impl DevCertificates {
         pairs.into_iter().flat_map(|(flag, value)| [flag.into(), value]).collect()
     }
 
-    /// The TLS flags for redis-cli and `gyre status`.
+    /// The TLS flags for redis-cli and `gyre status`, with a leading space.
     pub(super) fn client_flags(&self) -> String {
         format!(" --tls --cacert {}", self.ca.display())
     }

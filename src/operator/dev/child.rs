@@ -16,15 +16,16 @@ const TAIL_BYTES: u64 = 2_000;
 /// Maximum number of lines shown from the end of a log.
 const TAIL_LINES: usize = 10;
 
-/// A running or exited server process. Killed when dropped.
+/// A running or exited server process. Dropping this value kills the process.
 pub(super) struct NodeProcess {
     pub(super) spec: DevNodeSpec,
     child: Child,
 }
 
 impl NodeProcess {
-    /// Starts `program` with `arguments`, appending its output to the node's log. `memory` is passed in
-    /// `GYRE_MEMORY`, so a `--memory` flag in `arguments` overrides it.
+    /// Starts `program` with `arguments`, appending its output to the node's log. `memory` is the node's
+    /// `memory` setting. It is passed in the environment variable `GYRE_MEMORY`, so a `--memory` flag in
+    /// `arguments` overrides it.
     pub(super) fn start(
         program: &Path,
         spec: &DevNodeSpec,
@@ -64,14 +65,14 @@ impl NodeProcess {
     pub(super) fn terminate(&mut self) {
         // Do not signal a reaped process: its PID may have been reused.
         if self.exit_status().is_none() {
-            // Fails only if the process has just exited.
+            // Sending the signal fails only if the process has just exited.
             let _ = kill_process(Pid::from_child(&self.child), Signal::TERM);
         }
     }
 
     /// Kills and reaps the process.
     pub(super) fn kill(&mut self) {
-        // Fails only if the process has already exited.
+        // These calls fail only if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -144,7 +145,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let spec = DevNodeSpec { number: 7, port: 1, peer_port: 2, dir: dir.path().into() };
         let Err(error) = NodeProcess::start(Path::new("/nonexistent"), &spec, &[], "64mb".as_ref()) else {
-            panic!("there is no such program")
+            panic!("starting a nonexistent program must fail")
         };
         assert!(error.to_string().starts_with("cannot start node 7"), "{error}");
     }

@@ -1,8 +1,8 @@
 //! `gyre dev`: a local cluster of real server processes.
 //!
-//! Starts the nodes, waits for the cluster to bootstrap, prints how to connect, and stops the nodes on exit.
-//! It never restarts a node, so the user can kill one and observe the effect. Data and logs are kept for the
-//! next run.
+//! `gyre dev` starts the nodes, waits for the cluster to bootstrap, prints how to connect, and stops the
+//! nodes on exit. It never restarts a node, so the user can kill one and observe the effect. Data and logs
+//! are kept for the next run.
 
 mod certificates;
 mod child;
@@ -70,7 +70,7 @@ pub enum DevError {
     )]
     PortOutOfRange {
         nodes: u16,
-        /// The first port.
+        /// The client port of the first node.
         port: u16,
     },
     /// A port is in use.
@@ -166,7 +166,7 @@ fn node_specs(options: &DevOptions) -> Result<Vec<DevNodeSpec>, DevError> {
     (0..options.nodes).map(spec_at).collect()
 }
 
-/// The flags of one node.
+/// The command-line arguments with which the node `spec` is started.
 fn arguments(
     options: &DevOptions,
     node_specs: &[DevNodeSpec],
@@ -287,7 +287,8 @@ fn wait_for_bootstrap(
 }
 
 /// Stops all nodes: sends them SIGTERM, waits up to [`STOP_TIMEOUT`], and then kills those that are still
-/// running. If `gyre dev` receives a signal in the meantime, such as a second Ctrl-C, it stops waiting.
+/// running. If `gyre dev` receives a signal in the meantime, such as a second Ctrl-C, it kills the remaining
+/// nodes immediately.
 fn stop(nodes: &mut [NodeProcess], signals: &mut Signals) {
     let running = nodes.iter_mut().filter_map(|node| node.exit_status().is_none().then_some(())).count();
     if running == 0 {

@@ -4,7 +4,7 @@ use super::certificates::DevCertificates;
 use crate::operator::status::NodeClient;
 
 /// Checks that the local node on `port` is ready to serve requests, and that its `CLUSTER INFO` reports at
-/// least `nodes` known nodes. If the node is not ready, the error gives the reason.
+/// least `expected_nodes` known nodes. If the node is not ready, the error gives the reason.
 pub(super) fn check(port: u16, tls: Option<&DevCertificates>, nodes: usize) -> Result<(), String> {
     let tls = tls.map(DevCertificates::client_options);
     let target = NodeClient { host: "127.0.0.1".into(), port, user: None, password: None, tls };
@@ -13,7 +13,7 @@ pub(super) fn check(port: u16, tls: Option<&DevCertificates>, nodes: usize) -> R
             let text: String = redis::from_redis_value(reply).map_err(|error| error.to_string())?;
             check_cluster_info(&text, nodes)
         }
-        // The node responds but requires a password, so nothing more can be checked.
+        // The node responds but requires a password, so nothing more can be checked. Treat it as ready.
         Err(error) if error.to_string().contains("NOAUTH") => Ok(()),
         Err(error) => Err(error.to_string()),
     }

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn skew_is_reported_in_seconds_and_only_for_measured_peers() {
+    fn clock_skew_is_reported_in_seconds_and_only_for_peers_whose_clock_was_measured() {
         let mut out = MetricFamilies::default();
         add(
             &mut out,

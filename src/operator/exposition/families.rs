@@ -11,14 +11,17 @@ pub(super) type Labels<'a> = &'a [(&'a str, &'a str)];
 pub(super) struct MetricFamilies(pub(super) Vec<MetricFamily>);
 
 impl MetricFamilies {
+    /// Adds a counter that has one series and no labels.
     pub(super) fn counter(&mut self, name: &str, help: &str, value: u64) {
         self.counters(name, help, [(&[][..], value)]);
     }
 
+    /// Adds a gauge that has one series and no labels.
     pub(super) fn gauge(&mut self, name: &str, help: &str, value: u64) {
         self.gauges(name, help, [(&[][..], value)]);
     }
 
+    /// Adds a counter that has one series for each set of labels in `series`.
     pub(super) fn counters<'a>(
         &mut self,
         name: &str,
@@ -35,6 +38,7 @@ impl MetricFamilies {
         self.family(name, help, MetricType::COUNTER, metrics.collect());
     }
 
+    /// Adds a gauge that has one series for each set of labels in `series`.
     pub(super) fn gauges<'a>(
         &mut self,
         name: &str,

@@ -21,7 +21,7 @@ pub enum ImportError {
     /// A file cannot be read or written, or its contents are invalid.
     #[error("{}: {error}", file.display())]
     File { file: PathBuf, error: gyre_rdb::Error },
-    /// The source is a directory, but has no manifest, so it is not the directory of an append-only file.
+    /// The source is a directory without a manifest, so it is not a Redis `appendonlydir`.
     #[error("{}: the directory has no .manifest file; specify a dump.rdb or an appendonlydir", directory.display())]
     NoManifest { directory: PathBuf },
     /// The manifest lists no files, or has a malformed line.
@@ -37,8 +37,8 @@ pub enum ImportError {
     /// The source is neither a URL nor an existing file.
     #[error("{name}: No such file or directory. To import from a server, use redis://HOST:PORT")]
     NoSource { name: String },
-    /// The staging node, the temporary node on which an append-only file is replayed, failed before any key
-    /// was copied from it to the cluster.
+    /// The staging node (the temporary node on which an append-only file is replayed) failed before any of
+    /// its keys were copied to the cluster.
     #[error(
         "cannot replay the file on a temporary node in {}: {reason}. Nothing was written to the cluster. If that directory is missing or \
          full, set TMPDIR to another one",
@@ -95,6 +95,7 @@ impl ImportError {
         ImportError::File { file: file.to_path_buf(), error: error.into() }
     }
 
+    /// Returns a function, for use with `map_err`, that converts an I/O error on `file`.
     pub(super) fn io(file: &Path) -> impl Fn(io::Error) -> ImportError {
         move |error| ImportError::file(file, error)
     }

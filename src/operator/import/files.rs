@@ -41,8 +41,8 @@ pub(super) fn import(
     let bar = progress_bar(2 * total_bytes, PROGRESS_TEMPLATE);
     let mut needs_staging = false;
     for file in &files {
-        // A pipe can be read only once, so it cannot be validated in advance. It is always loaded into the
-        // staging node, so that an error in it is found before anything is written to the cluster.
+        // A pipe can be read only once, so it cannot be validated in advance. Its contents are always loaded
+        // into the staging node, so that an error in them is found before anything is written to the cluster.
         needs_staging |= !file.is_file() || validate_file(file, files.last() == Some(file), &bar)?;
     }
     let mut summary = ImportSummary::default();
@@ -113,8 +113,8 @@ fn validate_file(file: &Path, is_last: bool, bar: &ProgressBar) -> Result<bool, 
                 return Err(ImportError::UnsupportedSwapDb { file: file.to_path_buf() });
             }
             Ok(_) => has_commands = true,
-            // Treat the truncated command like any other, so that the file is replayed. The replay then
-            // prints a warning about the truncation.
+            // Count the truncated command as a command, so that the file is replayed. The replay then prints
+            // a warning about the truncation.
             Err(gyre_rdb::Error::Truncated) if is_last => has_commands = true,
             Err(error) => return Err(to_error(error)),
         }
@@ -150,9 +150,8 @@ fn parse_manifest(manifest: &str) -> Option<Vec<&str>> {
     Some(names).filter(|names| !names.is_empty())
 }
 
-/// Writes the keys and functions of an RDB file or RDB preamble to `target`. Each key's deadline (its
-/// absolute expiry time) is first passed through `map_deadline`. Returns the rest of the input, which follows
-/// the RDB data.
+/// Writes the keys and functions of an RDB file or RDB preamble to `target`. Each key's expiry time is first
+/// passed through `map_expiry`. Returns the rest of the input, which follows the RDB data.
 fn import_rdb<R: BufRead>(
     target: &NodeClient,
     (path, input): (&Path, R),

@@ -1,10 +1,10 @@
 //! `gyre import` and `gyre export`: migrate keys from Redis to Gyre, and from Gyre to Redis.
 //!
-//! Whatever the source of an import, the cluster receives only the final value and the final *deadline*
-//! (absolute expiry time) of each key, in one atomic and idempotent write ([`sink`]). An import that fails or
-//! is killed may therefore leave keys missing, but it never leaves a key with a wrong value. Running the
-//! import again adds the missing keys. To obtain the final values from an append-only file, the importer
-//! [replays](replay) the file's commands on a temporary [staging node](staging).
+//! Whatever the source of an import, the cluster receives only the final value and the final absolute expiry
+//! time of each key, in one atomic and idempotent write ([`sink`]). An import that fails or is killed may
+//! therefore leave keys missing, but it never leaves a key with a wrong value. Running the import again adds
+//! the missing keys. To obtain the final values from an append-only file, the importer [replays](replay) the
+//! file's commands on a temporary [staging node](staging).
 
 mod error;
 mod export;
@@ -40,13 +40,14 @@ const START_NOTICE: &str = "Importing. If no summary follows, keys are missing b
 const UNFINISHED: &str = "The import is unfinished: keys are missing, but every key that was written is complete and has the right \
                           TTL. Run the same command again to finish it";
 
-/// Counts of the keys and commands that were imported, were skipped or have failed. An export also uses this
-/// type, to count the keys that it has written.
+/// The result of an import, an export or a restore: how many keys and commands were written, were skipped or
+/// have failed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ImportSummary {
     /// Keys that were written.
     keys: u64,
-    /// Keys that already existed and were left unchanged.
+    /// Keys that the cluster did not write. In an import, these keys already existed. In a restore, their
+    /// database was flushed after the backup.
     pub existing: u64,
     /// Commands of an append-only file that were replayed successfully.
     commands: u64,

@@ -6,11 +6,11 @@
 //! values, in one atomic write for each key. A failed import may leave keys missing, but it leaves no key
 //! with a wrong value.
 //!
-//! Redis expires no keys while it loads an append-only file, and neither may the staging node. Otherwise a
-//! key whose *deadline* (absolute expiry time) has passed by the time of the import would vanish during the
-//! replay, and a later `INCR` in the file would recreate it without a TTL. So every deadline on the staging
-//! node is [postponed] by [`POSTPONEMENT_MS`]. That amount is subtracted again when the key is copied to the
-//! cluster.
+//! Redis expires no keys while it loads an append-only file, and the staging node must not expire any either.
+//! Otherwise a key whose expiry time has passed by the time of the import would vanish during the replay, and
+//! a later `INCR` in the file would recreate it without a TTL. So every absolute expiry time on the staging
+//! node is [postponed](postponed_expiry_ms) by [`POSTPONEMENT_MS`]. That amount is subtracted again when the
+//! key is copied to the cluster.
 
 use std::collections::HashSet;
 use std::io::BufRead;
@@ -27,9 +27,9 @@ use super::{ImportError, ImportSummary, progress_bar};
 use crate::client::table::{self, Command};
 use crate::operator::status::NodeClient;
 
-/// The amount added to every deadline on the staging node: a thousand years.
+/// The amount added to every absolute expiry time on the staging node: a thousand years.
 const POSTPONEMENT_MS: u64 = 1_000 * 365 * 86_400_000;
-/// The latest deadline that commands such as `PEXPIREAT` accept.
+/// The latest expiry time that commands such as `PEXPIREAT` accept.
 const DEADLINE_MS_MAX: u64 = i64::MAX.unsigned_abs();
 
 /// Limits of one pipelined batch.
@@ -51,7 +51,7 @@ pub(super) struct AofReplay {
     db: u64,
     /// Encoded commands that have not been sent yet.
     packed: Vec<u8>,
-    /// The same commands, each with its database.
+    /// The same commands in parsed form, each with the database in which it runs.
     pending: Vec<(u64, OwnedArgs)>,
 }
 
@@ -63,7 +63,8 @@ impl AofReplay {
     }
 
     /// A client for the staging node, with which the caller loads the RDB snapshot that precedes the
-    /// commands. The caller must pass the deadlines of the snapshot's keys through [`postponed`].
+    /// commands. The caller must pass the expiry times of the snapshot's keys through
+    /// [`postponed_expiry_ms`].
     pub(super) fn staging_client(&self) -> &NodeClient {
         &self.staging.target
     }
@@ -166,8 +167,8 @@ impl AofReplay {
         Ok(())
     }
 
-    /// Copies all functions and keys to `target`, except the `incomplete` keys. With `keep_existing`,
-    /// existing keys are not replaced.
+    /// Copies all functions and keys to `target`, except for `incomplete_keys`, which could not be imported
+    /// completely. With `keep_existing`, existing keys are not replaced.
     pub(super) fn copy_to(
         mut self,
         target: &NodeClient,
@@ -186,9 +187,9 @@ impl AofReplay {
                 if !incomplete.is_empty() && incomplete.contains(&(db, key.name.clone())) {
                     return Ok(());
                 }
-                // Undo the postponement of the deadline, with two exceptions. A deadline that came from a
-                // relative TTL was never postponed. A deadline that equals `DEADLINE_MS_MAX` was capped when
-                // it was postponed, so its original value is unknown.
+                // Undo the postponement of the expiry time, with two exceptions. An expiry time that came
+                // from a relative TTL was never postponed. An expiry time that equals `EXPIRY_MS_MAX` was
+                // capped when it was postponed, so its original value is unknown.
                 let is_postponed = |at: &u64| (POSTPONEMENT_MS..DEADLINE_MS_MAX).contains(at);
                 key.expiry_ms =
                     key.expiry_ms.map(|at| if is_postponed(&at) { at - POSTPONEMENT_MS } else { at });
@@ -201,7 +202,7 @@ impl AofReplay {
     }
 }
 
-/// The postponed deadline that is stored on the staging node in place of the real deadline `at_ms`.
+/// The postponed expiry time that is stored on the staging node in place of the real one, `expiry_ms`.
 pub(super) fn postponed(at_ms: u64) -> u64 {
     at_ms.saturating_add(POSTPONEMENT_MS).min(DEADLINE_MS_MAX)
 }
@@ -225,7 +226,7 @@ fn written_keys(db: u64, args: Args<'_>) -> Vec<(u64, &[u8])> {
     }
 }
 
-/// Whether the command `args` reads one of the `incomplete` keys and writes a key that is not among them. The
+/// Whether the command `args` reads one of `incomplete_keys` and writes a key that is not among them. The
 /// written key may then get a wrong value too.
 fn reads_incomplete_key(db: u64, args: Args<'_>, incomplete: &HashSet<(u64, Vec<u8>)>) -> bool {
     let is_incomplete = |db: u64, key: &[u8]| incomplete.contains(&(db, key.to_vec()));
@@ -240,7 +241,7 @@ fn fails_in_redis_too(error: &ServerError) -> bool {
     error.code() == "WRONGTYPE" || sink::error_text(error).starts_with("value is not")
 }
 
-/// Postpones the absolute deadline in a command, if it has one.
+/// If the command `argv` has an absolute expiry time among its arguments, postpones that time.
 fn postpone_deadline(argv: &mut [Vec<u8>]) {
     let [name, arguments @ ..] = argv else { return };
     let postpone = |arg: &mut Vec<u8>, unit_ms: u64| {
@@ -282,7 +283,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn absolute_deadlines_are_postponed() {
+    fn absolute_expiry_times_are_postponed_and_relative_ttls_are_not() {
         for (line, expected) in [
             ("SET k v", "SET k v"),
             ("SET k v PX 5", "SET k v PX 5"),

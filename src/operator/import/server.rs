@@ -1,8 +1,8 @@
 //! Imports from a running server: lists the keys with `SCAN`, and reads each key with `DUMP` and `PTTL`. This
 //! works with any Redis, even one that does not allow replication.
 //!
-//! The result is not a point-in-time snapshot: each key is copied as it is when read, and later changes or
-//! deletes are not picked up.
+//! The result is not a point-in-time snapshot: each key is copied with the value that it has when it is read,
+//! and later changes or deletes are not picked up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -23,8 +23,8 @@ use crate::operator::status::NodeClient;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The `COUNT` of each `SCAN`.
 const SCAN_COUNT: usize = 1_000;
-/// The initial number of keys per pipeline. Later pipelines are sized so that the replies to each total about
-/// `PIPELINE_REPLY_BYTES`.
+/// The initial number of keys per pipeline. The size of each later pipeline is chosen so that its replies add
+/// up to about `PIPELINE_REPLY_BYTES`.
 const PIPELINE_KEYS_INITIAL: usize = 64;
 const PIPELINE_REPLY_BYTES: usize = 4 << 20;
 /// The maximum size of a string that is decoded and written with `SET`. A longer string is passed to
@@ -56,12 +56,12 @@ impl DumpedKey {
     }
 }
 
-/// How the deadline (absolute expiry time) of a key is read from a server.
+/// How the absolute expiry time of a key is read from a server.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ExpirySource {
     /// With `PEXPIRETIME`, which needs Redis 7.
     Absolute,
-    /// With `PTTL`. The deadline is the TTL plus the current time on the node to which the key is copied.
+    /// With `PTTL`. The expiry time is the TTL plus the current time on the node to which the key is copied.
     /// That node's clock is `skew_ms` ahead of this machine's clock.
     Relative { skew_ms: i64 },
 }
@@ -86,8 +86,9 @@ impl ExpirySource {
         }
     }
 
-    /// The number of milliseconds to add to the result of [`ExpirySource::command`] to obtain a deadline. For
-    /// `PTTL` that number is the current Unix time, so call this method as soon as the result has arrived.
+    /// The number of milliseconds to add to the result of [`ExpirySource::command`] to obtain an absolute
+    /// expiry time. For `PTTL` that number is the current Unix time, so call this method as soon as the
+    /// result has arrived.
     fn origin_ms(self) -> u64 {
         match self {
             ExpirySource::Absolute => 0,
@@ -186,8 +187,8 @@ pub fn databases(connection: &mut Connection) -> Result<(Vec<u64>, u64), RedisEr
             databases.push(db);
             continue;
         };
-        // The end of the databases is reached only if `SELECT` fails with `ERR` or `NOPERM`, and `INFO` lists
-        // no keys in this or a later database. Any other failure, such as `BUSY`, is a real error.
+        // The previous database was the last one only if `SELECT` fails with `ERR` or `NOPERM`, and `INFO`
+        // lists no keys in this or a later database. Any other failure, such as `BUSY`, is a real error.
         let is_past_last =
             matches!(error.code(), Some("ERR" | "NOPERM")) && counts.range(db..).next().is_none();
         if db == 0 || !is_past_last {
@@ -301,7 +302,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_url_may_name_a_database() {
+    fn the_optional_database_number_is_parsed_from_a_url() {
         for (url, expected) in [
             ("redis://host", None),
             ("redis://host:6379/", None),

@@ -22,7 +22,8 @@ const BATCH_BYTES: usize = 1 << 20;
 /// time, so the pauses total 45 seconds.
 const ATTEMPTS_MAX: u32 = 10;
 const BACKOFF_STEP: Duration = Duration::from_secs(1);
-/// Timeout for each reply. It is long because `RESTORE` of a large collection is slow.
+/// Timeout for sending each request and for receiving each reply. It is long because `RESTORE` of a large
+/// collection is slow.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The value of a key.
@@ -112,7 +113,8 @@ impl Sink {
     /// Waits until all queued writes have completed.
     pub fn finish(mut self) -> Result<ImportSummary, ImportError> {
         self.flush()?;
-        // Dropping the sender stops the writer threads.
+        // Replace the queue's sender in order to drop it. The writer threads then exit once the queue is
+        // empty.
         self.queue = mpsc::sync_channel(0).0;
         self.join()?;
         Ok(std::mem::take(&mut lock(&self.summary)))

@@ -4,7 +4,7 @@
 //! The importer does not start the server itself. It starts a [supervisor](supervise) process, whose standard
 //! input is a pipe from the importer. The supervisor starts the server. When the pipe is closed, the
 //! supervisor stops the server and removes the server's directory. The kernel closes the pipe no matter how
-//! the importer ends, so even SIGKILL leaves no process and no files behind.
+//! the importer ends, so no process and no files are left behind even if the importer is killed with SIGKILL.
 
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -106,7 +106,7 @@ impl Drop for StagingNode {
 /// removes the directory.
 ///
 /// # Errors
-/// The directory cannot be created or removed, or the server cannot be started.
+/// Fails if the directory cannot be created or removed, or if the server cannot be started.
 pub fn supervise() -> Result<(), ImportError> {
     let dir = std::env::temp_dir().join(format!("gyre-import-{}", random_hex()));
     DirBuilder::new().mode(0o700).create(&dir).map_err(ImportError::io(&dir))?;

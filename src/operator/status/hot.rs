@@ -35,6 +35,7 @@ pub fn hot(target: &NodeClient, as_json: bool) -> Result<(), CliError> {
 /// Maximum number of keys in the output.
 const KEYS_SHOWN: usize = 20;
 
+/// Formats the keys as a table.
 fn text(keys: &Json) -> String {
     let names = ["reads-per-second", "writes-per-second", "bytes-per-second", "db", "key"];
     let rows = keys.as_array().into_iter().flatten().map(|key| names.map(|name| field(key, name)));

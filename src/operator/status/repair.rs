@@ -1,4 +1,4 @@
-//! `gyre repair`: triggers anti-entropy and shows its progress.
+//! `gyre repair`: starts anti-entropy, which is also called repair, and shows its progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IsTerminal};
@@ -13,8 +13,8 @@ use super::{CliError, NodeClient, field, json, print, table};
 /// Interval at which the nodes are polled for progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The repair counts as done once this many consecutive polls have found no running or waiting session. (In a
-/// *session*, two nodes compare the slots that they share.) One poll is not enough, because a session that
-/// one node has just asked another node to start appears only at the next poll.
+/// *session*, two nodes compare the slots that they share.) One poll is not enough: when one node asks
+/// another to start a session, the session may not appear in either status until the next poll.
 const IDLE_POLLS_UNTIL_DONE: u32 = 3;
 
 /// The data to repair.
@@ -196,7 +196,7 @@ fn count(object: &Json, name: &str) -> u64 {
     object.get(name).and_then(Json::as_u64).unwrap_or(0)
 }
 
-/// An abbreviated node ID.
+/// The first eight characters of the node ID `id`.
 fn short_id(id: &str) -> &str {
     id.get(..8).unwrap_or(id)
 }
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn down_replicas_are_listed() {
+    fn only_the_addresses_of_peers_that_are_down_are_listed() {
         assert_eq!(peers_down(&status("down")).collect::<Vec<_>>(), ["a:1"]);
         assert_eq!(peers_down(&status("idle")).count(), 0);
     }

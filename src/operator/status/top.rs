@@ -143,8 +143,8 @@ fn headline(
 }
 
 /// The cells of one node's row in the table of nodes. `HINTS` is the number of keys that the node has yet to
-/// deliver by hinted handoff. `REPAIR AGE` is the time since the node's least recently repaired slot was
-/// repaired.
+/// deliver by hinted handoff. `REPAIR AGE` is the longest time that any of the node's slots has gone without
+/// a repair.
 fn node(NodeOverview { address, state, streamed_percent, traffic, load, .. }: &NodeOverview) -> Vec<String> {
     let progress = streamed_percent.map(|percent| format!(" {percent}%")).unwrap_or_default();
     let mut row = vec![address.clone(), format!("{state}{progress}")];

@@ -11,9 +11,9 @@ use super::{CliError, NodeClient, field, json, print, table};
 
 /// Interval at which the node is polled for progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// [`wait_for_transition`] returns once this many consecutive polls, which take five seconds, have found no
-/// ring transition in progress. One poll is not enough, because the queried node may not yet know of a new
-/// node that has just started and is about to join.
+/// [`wait_for_transition`] returns once this many consecutive polls have found no ring transition in
+/// progress. Together, these polls take five seconds. One poll is not enough, because the queried node may
+/// not yet know of a new node that has just started and is about to join.
 const IDLE_POLLS_UNTIL_DONE: u32 = 10;
 
 /// Output options.
@@ -57,7 +57,7 @@ fn wait_for_transition(target: &NodeClient) -> Result<(), CliError> {
     Ok(())
 }
 
-/// The progress of the node that is furthest behind, in percent.
+/// The streaming progress of the node that is furthest behind, in percent.
 fn percent(status: &Json) -> u64 {
     nodes(status).iter().filter_map(|node| node.get("percent")?.as_u64()).min().unwrap_or(100)
 }

@@ -23,7 +23,7 @@ use crate::worker::links::handshake::{self, ConnectError};
 use crate::worker::links::receive::{LinkDirection, read_frames};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Initial reconnect delay, which doubles up to [`RETRY_MAX`].
+/// Initial reconnect delay, which doubles up to [`RETRY_DELAY_MAX`].
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
@@ -69,7 +69,7 @@ pub async fn maintain_link(worker: Rc<Worker>, target: DialTarget) {
             DialTarget::Seed(_) => {
                 // Dial each seed at least once, even if all members are connected, because another process
                 // with this node's ID may be running at the seed's address. Once the node at that address is
-                // known, skip the seed if that node is connected, or if all members are.
+                // known, skip the seed if this worker has a link to that node, or has links to all members.
                 let can_skip_seed =
                     seed_node.is_some_and(|id| is_linked(id) || !is_any_member_unconnected(&worker));
                 worker.node().is_bootstrapped() && can_skip_seed
@@ -177,9 +177,9 @@ async fn connect(worker: &Rc<Worker>, address: &str, target: &DialTarget) -> Res
             // Replies outstanding on the replaced link are lost.
             tick.core.peer_down(tick.shell, tick.now, id);
         }
-        // The first message must be a `Ping`. If this node's clock is too far ahead, the peer answers a
-        // `Ping`, but closes the link as soon as it receives any other kind of message. The answer contains
-        // the peer's time, which this node needs in order to correct its clock.
+        // The first message must be a `Ping`. If this node's clock is too far ahead, the peer still answers a
+        // `Ping`, but closes the link as soon as it receives any other kind of message. The answer to the
+        // `Ping` contains the peer's time, which this node needs in order to correct its clock.
         tick.shell.outboxes.send(id, &Message::Ping { nonce: tick.now.mono.0 }, tick.node.clock.now());
         tick.core.peer_up(tick.shell, id);
         tick.worker.clients().send_subscriptions(tick, id);

@@ -23,8 +23,8 @@ use crate::worker::links::handshake::ConnectError;
 use crate::worker::node::Node;
 use crate::worker::tick::blocking;
 
-/// How long to wait for the old process to answer a ping. After that the handshake fails, and the new process
-/// must keep reconnecting until the old links have closed.
+/// How long to wait for the old process to answer a ping. After this time, the new process's handshake fails,
+/// and the new process must keep reconnecting until the old links have closed.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between pings.
 const PING_INTERVAL: Duration = Duration::from_millis(100);
@@ -73,8 +73,8 @@ pub(super) fn latest_incarnation(node: &Node, id: NodeId) -> u64 {
 }
 
 /// Checks whether this node's data directory is up to date. `incarnation` is the latest incarnation number of
-/// this node that a peer has seen. Returns whether that number is in the data directory's history of
-/// incarnations.
+/// this node that a peer has seen. Returns `true` if that number is in the data directory's history of
+/// incarnations, or if the cluster has not bootstrapped yet.
 ///
 /// If the number is not in the history, the directory is a stale copy: another process has run as this node
 /// since the copy was made. This process then stops serving replica reads until anti-entropy has completed,

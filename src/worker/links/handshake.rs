@@ -45,7 +45,7 @@ pub(super) enum ConnectError {
     /// A link to the node with this ID already exists, so the new connection is redundant.
     #[error("already connected to node {0}")]
     AlreadyConnected(NodeId),
-    /// The cluster has seen an incarnation of this node that its data directory has no record of.
+    /// A peer has seen an incarnation number of this node that is not recorded in this node's data directory.
     #[error("this node is running on a stale copy of its data directory")]
     StaleDataDirectory,
     /// The peer is not authenticated and runs as another Unix user. Accepting it would let that user bypass
@@ -129,6 +129,7 @@ pub(super) async fn with_timeout<T>(
     tokio::time::timeout(HANDSHAKE_TIMEOUT, future).await.unwrap_or(Err(ConnectError::TimedOut))
 }
 
+/// Sends the bytes in `out`, and then exchanges handshake messages until the peer is authenticated.
 async fn run(
     stream: &mut NetStream,
     node: &Node,
@@ -147,7 +148,8 @@ async fn run(
         if let Some(id) = handshake.claimed_node_id().filter(|id| is_redundant(*id)) {
             return Err(ConnectError::AlreadyConnected(id));
         }
-        // Send the output even on failure, so that the peer learns why it was rejected.
+        // Send the bytes in `out` even if the handshake has failed, so that the peer learns why it was
+        // rejected.
         send(stream, &out).await?;
         out.clear();
         if let Err(error @ HandshakeError::IdInUse { .. }) = &progress {

@@ -4,9 +4,9 @@
 //! of other nodes have dialed to it.
 //!
 //! Requests are sent by the side that has dialed the link. Two nodes with two workers each therefore have
-//! four links between them, and no worker has to hand a request to another worker of its node. A worker
-//! replies on its own outbound link to the requesting worker if it has one, or else on the link on which the
-//! request arrived. The links of worker 0 carry only control plane traffic.
+//! four links between them. Because each worker has its own links, it never has to pass a request to another
+//! worker of its node. A worker replies on its own outbound link to the requesting worker if it has one, or
+//! else on the link on which the request arrived. The links of worker 0 carry only control plane traffic.
 
 pub mod dial;
 mod fencing;

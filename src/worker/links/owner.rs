@@ -20,8 +20,8 @@ struct SocketInfo {
     is_open: bool,
 }
 
-/// Whether this process's user owns the socket at `remote` that is connected to `local`. Returns `false` if
-/// the kernel has no record of that socket. May block.
+/// Whether the Unix user of this process owns the socket at the address `remote` that is connected to the
+/// address `local`. Returns `false` if the kernel has no record of that socket. May block.
 pub(super) fn is_own_user(local: SocketAddr, remote: SocketAddr) -> bool {
     let [local, remote] = [local, remote].map(canonical);
     let remote_socket = query(remote, local).ok().or_else(|| search_tables(remote, local));
@@ -78,8 +78,8 @@ fn query(source: SocketAddr, destination: SocketAddr) -> io::Result<SocketInfo> 
     Ok(SocketInfo { uid: u32::from_ne_bytes([uid_0, uid_1, uid_2, uid_3]), is_open })
 }
 
-/// Like [`query`], but searches the socket tables in `/proc/net`, for kernels without sock_diag. Takes time
-/// proportional to the number of sockets on the machine.
+/// Like [`query_sock_diag`], but searches the socket tables in `/proc/net`, for kernels without sock_diag.
+/// Takes time proportional to the number of sockets on the machine.
 fn search_tables(source: SocketAddr, destination: SocketAddr) -> Option<SocketInfo> {
     let is_wanted = |entry: &TcpNetEntry| {
         [entry.local_address, entry.remote_address].map(canonical) == [source, destination]
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_open_socket_is_attributed_to_its_user() {
+    fn a_socket_counts_as_owned_by_the_same_unix_user_only_while_it_is_open() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (accepted, remote) = listener.accept().unwrap();

@@ -31,7 +31,7 @@ use crate::worker::{Tick, Worker};
 /// Minimum free buffer space for each read.
 const READ_BYTES_MIN: usize = 64 << 10;
 /// How long a connection from an expired member is kept open, so that the member can report that it has
-/// rejoined empty.
+/// rejoined empty, that is, with an empty store.
 const EXPIRED_MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 
 thread_local! {
@@ -53,10 +53,10 @@ pub enum LinkDirection {
     ExpiredMember,
 }
 
-/// Performs the handshake on an inbound connection, and hands the link to the local worker that is
-/// [paired](partner_worker) with the remote worker. Runs on the control plane's worker, so that a slow
-/// handshake delays no client. `handshake_guard` counts this connection toward the limit on unauthenticated
-/// peer connections, and is held until the handshake is over.
+/// Performs the handshake on an inbound connection, and hands the link to the local worker that is the remote
+/// worker's [partner](partner_worker). Runs on the control plane's worker, so that a slow handshake delays no
+/// client. `handshake_guard` counts this connection toward the limit on unauthenticated peer connections, and
+/// is held until the handshake is over.
 pub fn accept(worker: &Rc<Worker>, stream: DetachedStream, handshake_guard: Weak<()>) {
     let worker = Rc::clone(worker);
     spawn_local(async move {
@@ -94,8 +94,8 @@ pub fn accept(worker: &Rc<Worker>, stream: DetachedStream, handshake_guard: Weak
     });
 }
 
-/// Serves a peer's requests until the link closes. `rest` holds the bytes that have arrived after the
-/// handshake.
+/// Serves a peer's requests until the link closes. `leftover_bytes` holds the bytes that were read together
+/// with the handshake, but are not part of it.
 async fn serve(worker: Rc<Worker>, stream: DetachedStream, peer: AuthenticatedPeer, rest: BytesMut) {
     let Ok(stream) = stream.attach() else { return };
     let (read, write) = stream.split();
@@ -203,6 +203,7 @@ fn process_frames(
                 Ok(step) => {
                     consumed += step.consumed;
                     match step.message {
+                        // Only a large message, which was reassembled from chunks, owns its payload.
                         Some(IncomingMessage { kind, hlc, payload: Cow::Owned(bytes) }) => {
                             large = Some((kind, hlc, Bytes::from(bytes)));
                         }
@@ -222,6 +223,7 @@ fn process_frames(
             tick.shell.outboxes.shared_buffers.register(Bytes::new());
         }
         if let Some(result) = result {
+            // A request must not time out while the chunks of its reply are still arriving.
             for request in reassembler.unfinished().filter_map(Message::large_reply_id) {
                 tick.core.extend_deadline(request, tick.now.mono);
             }
@@ -331,8 +333,8 @@ fn is_for_control_plane(message: &Message<'_>) -> bool {
     )
 }
 
-/// Handles a message from an expired member, ignoring everything but its topology. Closes the link once the
-/// member has rejoined empty.
+/// Handles a message from an expired member. Ignores the message unless it carries the member's topology.
+/// Once the member has rejoined empty, returns an error so that the caller closes the link.
 fn process_expired_member_message(
     tick: &mut Tick<'_>,
     incoming: &IncomingMessage<'_>,

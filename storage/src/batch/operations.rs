@@ -30,6 +30,8 @@ pub(crate) fn operations(encoded: &[u8]) -> impl Iterator<Item = Result<Operatio
     })
 }
 
+/// Decodes the operation at the front of `bytes`. Returns the operation and the remaining bytes, or `None` if
+/// the operation is malformed.
 fn take_operation(bytes: &[u8]) -> Option<(Operation<'_>, &[u8])> {
     let (&tag, rest) = bytes.split_first()?;
     let (family, rest) = match tag {

@@ -41,7 +41,7 @@ fn operations_are_decoded_in_the_order_in_which_they_were_added() {
 }
 
 #[test]
-fn a_superseded_register_row_is_removed_from_the_batch_unless_other_entries_depend_on_it() {
+fn a_superseded_register_row_is_removed_from_the_batch_unless_it_has_an_expiry_or_a_very_long_value() {
     let newer = Row { version: Version { hlc: Hlc(10), node: 1 }, body: Body::Tombstone, ..row(None) };
     let batch_of = |rows: &[Row<'_>]| {
         let mut batch = Batch::default();
@@ -51,9 +51,9 @@ fn a_superseded_register_row_is_removed_from_the_batch_unless_other_entries_depe
     assert_eq!(batch_of(&[row(None), newer]).encoded(), batch_of(&[newer]).encoded());
     let long = vec![0; 2 * PART_BYTES];
     let counter = Body::Counter { base: Version::ZERO, sum: 1 };
-    // Each of these rows must stay in the batch. The first is not older than `newer`, the second has another
-    // key, and the third belongs to another cell. The fourth is so long that it is stored in separate
-    // entries, and the fifth has an entry in the expiry index.
+    // Each of these rows must stay in the batch. The first is newer than `newer_row`, the second belongs to a
+    // different key, and the third belongs to a different cell. The fourth has a value so long that it is
+    // split into several entries, and the fifth has an entry in the expiry index.
     for retained in [
         Row { version: Version { hlc: Hlc(11), node: 1 }, ..row(None) },
         Row { key: KeyRef::at(3, b"bar", newer.key.position), ..row(None) },

@@ -10,8 +10,8 @@ use crate::row::{Body, Cell, Row};
 use crate::version::Version;
 use crate::visibility::Visibility;
 
-/// A cached key and its record. `bytes` holds the database number, the key and, from the offset `start` on,
-/// the encoded record without its elements. The elements are in `collection`.
+/// A cached key and its record. `bytes` holds the database number and the key, followed at `record_offset` by
+/// the record's *head*, which is the encoded record without its elements. The elements are in `collection`.
 pub(super) struct Entry {
     pub(super) hash: u64,
     pub(super) bytes: Arc<[u8]>,
@@ -34,7 +34,7 @@ impl Entry {
         self.collection.as_ref().map_or(0, |collection| collection.elements().bytes())
     }
 
-    /// The version of the key's register.
+    /// The record's *base*, which is the version of the key's register row.
     pub(super) fn record_base(&self) -> Version {
         Record::from_shared(&self.bytes, self.start as usize).base()
     }
@@ -78,8 +78,8 @@ pub(super) fn merge_into(
     let before = effective_expiry(record.clone());
     // An increment of an existing key leaves the effective expiry unchanged, but only if the base of the
     // counter row is the key's current register row. If the base is a register row that this node has not
-    // received yet, the counter row is invisible to reads. It nevertheless replaces the actor's previous
-    // counter row, which was visible, so it can make the key disappear.
+    // received yet, the counter row is invisible to reads. The new counter row nevertheless replaces the
+    // actor's previous one, which was visible, so the key may cease to exist for reads.
     let is_increment_of_live_key = before != EffectiveExpiry::ABSENT
         && matches!(row.body, Body::Counter { base, .. } if base == record.base());
     let after = if is_increment_of_live_key && !record.has_sibling_cells() {
@@ -92,7 +92,7 @@ pub(super) fn merge_into(
     Some(ExpiryTransition { before: Some(before), after })
 }
 
-/// Appends the database number and the key, with which the `bytes` of an [`Entry`] begin.
+/// Appends the database number and the key, which form the beginning of [`Entry::bytes`].
 pub(super) fn put_entry_key(out: &mut Vec<u8>, key: KeyRef<'_>) {
     out.push(key.db);
     out.extend_from_slice(key.key);

@@ -1,11 +1,11 @@
-//! A Bloom filter of the keys that the storage engine may have. With it, most reads of absent keys need not
-//! access the engine.
+//! A Bloom filter of the keys that the storage engine may have. The filter lets most reads of absent keys
+//! skip the engine.
 //!
 //! This is a blocked Bloom filter (Putze, Sanders, Singler, "Cache-, Hash- and Space-Efficient Bloom
 //! Filters", 2007) whose blocks are single machine words: a lookup is one load, and an insertion is one
 //! atomic instruction. The price is accuracy: the false positive rate is about 3% at 13 bits per key, and
-//! about 13% at 6 bits per key. A false positive only costs a read from the engine, which would also be
-//! needed without a filter. Keys are never removed.
+//! about 13% at 6 bits per key. A false positive costs one read from the engine, which is no more than the
+//! lookup would cost without a filter. Keys are never removed.
 //!
 //! The filter can be used only once it is *complete*, which means that it contains every key of the engine.
 //! If the engine is empty at startup, the filter is complete at once. Otherwise it is complete after

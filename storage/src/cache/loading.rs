@@ -1,4 +1,4 @@
-//! Loads a large collection into the row cache. A load takes seconds, and the key may be written in the
+//! Loads a large collection into the row cache. A load can take seconds, and the key may be written in the
 //! meantime.
 //!
 //! After an ordinary cache miss, [`RowCache::fill`] does not cache the record if any key of the same *group*
@@ -6,8 +6,8 @@
 //! continuously would never be cached. The thread that loads the collection therefore registers the key
 //! before it reads. From then on, each row of the key is buffered when its commit finishes. The buffered rows
 //! are later merged into the record that was read. As after an ordinary miss, the entry is created only at a
-//! moment when no row of the group is *in flight* (being committed). It is created either by the loading
-//! thread, or by the thread that finishes committing the last in-flight row.
+//! moment when no row of the group is *in flight* (being committed). The entry is created either by the
+//! loading thread, or by the thread that finishes committing the last in-flight row.
 
 use std::sync::atomic::Ordering;
 
@@ -58,9 +58,9 @@ impl RowCache {
         self.is_loading.store(true, Ordering::SeqCst);
     }
 
-    /// Completes the load. `record` is what the caller has read from the storage engine. If it fits in the
-    /// cache, it is cached as soon as no row of the group is in flight. Returns `record` merged with the
-    /// buffered rows, which the caller must use instead of `record`.
+    /// Completes the load. `record` is what the caller has read from the storage engine. If the record fits
+    /// in the cache, it is cached as soon as no row of the group is in flight. Returns `record` merged with
+    /// the buffered rows. The caller must use that result instead of `record`.
     pub(crate) fn end_loading(&self, key: KeyRef<'_>, record: Record) -> Record {
         let hash = key.hash64();
         let mut stripe = self.stripes[GroupLocation::of(hash).stripe].lock();

@@ -1,6 +1,6 @@
-//! Tests of the row cache, including a model-based test that interleaves writes, repairs, reads and
-//! evictions. The [parent module](super) explains *stripes*, *groups*, and when a row is *in flight* or
-//! *finished*.
+//! Tests of the row cache, including a model-based test that interleaves writes, repairs (writes of old
+//! rows), reads and evictions. The [parent module](super) explains *stripes*, *groups*, and when a row is *in
+//! flight* or *finished*.
 //!
 //! A cache lookup must either return the newest record or report a miss.
 
@@ -22,7 +22,7 @@ struct Model {
     finished: HashMap<usize, Record>,
     /// Deleted rows that readers may still see until their deletion ends.
     being_deleted: HashMap<usize, Record>,
-    /// Number of times each key's rows were deleted.
+    /// The number of times that each key's rows have been deleted.
     deletions: HashMap<usize, u64>,
 }
 
@@ -37,8 +37,8 @@ enum Operation {
     Read {
         key: usize,
         ticket: MissTicket,
-        /// The rows that the read must return: first, the rows whose commit had finished when the read began,
-        /// and second, the rows that had been returned to a client by then.
+        /// Two records that the result of the read must cover. The first has the rows whose commit had
+        /// finished when the read began. The second has the rows that had been returned to a client by then.
         lower_bounds: [Record; 2],
         record: Option<Record>,
         deletions: u64,
@@ -73,7 +73,8 @@ fn row(key: usize, cell: Cell, hlc: u64, base: u64) -> Row<'static> {
             Body::Counter { base: Version { hlc: Hlc(base), node: 1 }, sum: hlc.cast_signed() }
         }
         Cell::Siblings { actor } => {
-            // Each row replaces the previous one, and the base version never decreases.
+            // As in a real sibling cell, a later row replaces the actor's previous row, and never has an
+            // older base version.
             let mut set = SiblingSet::default();
             set.put(Sibling::new(Dot { event: hlc, actor }, None, b"value"));
             let mut bytes = Vec::new();
@@ -86,13 +87,13 @@ fn row(key: usize, cell: Cell, hlc: u64, base: u64) -> Row<'static> {
     Row { key: KeyRef::new(0, KEYS[key]), cell, version, expiry: Some(UnixMillis(9)), body }
 }
 
-/// The hash of the key with the index `key`. All these hashes map to the same group of the cache, so that the
+/// The hash of `KEYS[key]`. The hashes of all test keys map to the same group of the cache, so that the
 /// operations interfere with each other as much as possible.
 fn hash(key: usize) -> u64 {
     77 + key as u64
 }
 
-/// Whether `record` contains or supersedes every row of `other`.
+/// Whether `record` contains or supersedes every row of `covered`.
 fn covers(record: &Record, other: &Record) -> bool {
     other.rows(KeyRef::new(0, b"")).all(|row| record.covers(&row))
 }
@@ -193,7 +194,7 @@ impl World {
         *returned = returned.merge(record);
     }
 
-    /// Advances one operation in progress by one step.
+    /// Advances the operation at `index` (modulo the number of operations in progress) by one step.
     fn step(&mut self, at: usize) {
         if self.operations.is_empty() {
             return;
@@ -237,7 +238,7 @@ impl World {
                 let returned =
                     self.cache.fill_hashed(KeyRef::new(0, KEYS[key]), hash(key), ticket, record.clone());
                 // If the key was deleted during the read, this reader may still return the deleted record, so
-                // that result is not checked. The record must not be cached, which later reads check.
+                // that result is not checked. Later reads verify that the deleted record was not cached.
                 if deletions == self.deletions(key) || returned != record {
                     self.check_read(key, &returned, &lower_bounds);
                 }
@@ -258,6 +259,7 @@ impl World {
                 None
             }
             Operation::Sweep { key } => {
+                // The model writes no tombstone, so the sweep ends like a deletion, by removing the entry.
                 self.cache.remove(hash(key), KeyRef::new(0, KEYS[key]));
                 None
             }
@@ -280,7 +282,7 @@ fn any_row() -> impl Strategy<Value = (usize, Row<'static>)> {
             // Different rows must have different versions, so the low bits of the timestamp encode the key
             // and the cell.
             let unique = hlc * 16 + key as u64 * 4 + actor.unwrap_or(0);
-            // The base version of an actor's counter only increases.
+            // Limit the base version, so that it is older than the row's own version.
             (key, row(key, cell, unique, base.min(hlc) * 16 + key as u64 * 4))
         },
     )
@@ -408,13 +410,13 @@ fn the_cache_stays_within_its_memory_budget() {
         cache.finish(row.key.hash64(), ticket, &row, &Visibility::default(), &mut scratch);
     }
     let [.., entries, bytes] = cache.counts();
-    assert!(bytes <= (STRIPES * 8 * 1_024) as u64, "{bytes}");
+    assert!(bytes <= (STRIPES * 8 * 1_024) as u64, "the cache exceeds its budget: {bytes} bytes");
     assert!(bytes > (STRIPES * 6 * 1_024) as u64, "the cache uses too little of its budget: {bytes}");
-    assert!(entries > 3_000, "{entries}");
+    assert!(entries > 3_000, "the cache has only {entries} entries");
 }
 
 #[test]
-fn an_entry_that_exceeds_the_size_limit_is_evicted() {
+fn an_entry_that_grows_beyond_the_size_limit_is_evicted() {
     let cache = RowCache::new(STRIPES * 4_096, Version::ZERO);
     let key = KeyRef::new(0, b"k");
     let mut scratch = Vec::new();
@@ -450,7 +452,7 @@ fn a_record_that_was_read_is_unaffected_by_later_writes_to_its_cache_entry() {
 }
 
 #[test]
-fn prefetching_never_blocks_and_changes_nothing() {
+fn prefetching_never_blocks_and_leaves_the_cache_statistics_unchanged() {
     let cache = RowCache::new(1 << 20, Version::ZERO);
     let (mut scratch, key) = (Vec::new(), KeyRef::new(0, b"k"));
     let version = Version { hlc: Hlc(1), node: 1 };
@@ -458,7 +460,8 @@ fn prefetching_never_blocks_and_changes_nothing() {
     let ticket = cache.begin(key.hash64(), false);
     cache.finish(key.hash64(), ticket, &row, &Visibility::default(), &mut scratch);
     let before = cache.counts();
-    // Prefetch a repeated key and a key whose stripe is locked, with more hashes than one call handles.
+    // Alternate between the cached key and a hash whose stripe is locked, and pass more hashes than
+    // `PREFETCH_KEYS_MAX`.
     let other = (0..)
         .map(|number| number << 40)
         .find(|hash| GroupLocation::of(*hash).stripe != GroupLocation::of(key.hash64()).stripe);

@@ -51,9 +51,9 @@ impl BucketDiff {
 pub(crate) struct BucketDigestsBuilder {
     digests: Vec<u64>,
     rows: usize,
-    /// The newest tombstone of an element. The digests include this tombstone so that replicas can detect a
-    /// difference even if all elements have been deleted. They ignore all older tombstones, as the digest of
-    /// the whole key does.
+    /// The newest of all element tombstones in the collection. The digests include this tombstone so that
+    /// replicas can detect a difference even if all elements have been deleted. Like the digest of the whole
+    /// key, the bucket digests ignore all older tombstones.
     newest_tombstone: Option<(Version, ElementId)>,
 }
 
@@ -87,13 +87,14 @@ impl BucketDigestsBuilder {
     }
 }
 
-/// Reduces `digests` to `buckets` digests, by summing those whose indexes are equal modulo `buckets`.
+/// Reduces `digests` to `bucket_count` digests, by summing those whose indexes are equal modulo
+/// `bucket_count`.
 fn folded(digests: &[u64], buckets: usize) -> impl Iterator<Item = u64> {
     (0..buckets)
         .map(move |first| digests.iter().skip(first).step_by(buckets).copied().fold(0, u64::wrapping_add))
 }
 
 fn bucket_of(id: ElementId, buckets: usize) -> usize {
-    // The remainder is less than `buckets`, so it fits in a `usize`.
+    // The remainder is less than `bucket_count`, so it fits in a `usize`.
     usize::try_from(hash_id(id) % buckets.max(1) as u64).unwrap_or_default()
 }

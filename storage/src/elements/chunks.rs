@@ -3,10 +3,10 @@
 //! The bytes are divided into *chunks*. Each chunk is stored as one element of the key, so that an update
 //! writes only the chunks that it touches. The first update of a long string copies all of it into chunks and
 //! writes a [marker](ElementId::REWRITTEN), after which the register's value is ignored. The chunks that this
-//! update copies without changing them get a version just above the register's, which is lower than the
-//! version of any real change. This matters if both sides of a network partition perform the first update of
-//! the same string: the unchanged copies from one side then cannot overwrite the chunks that the other side
-//! has changed.
+//! update copies without changing them get a version just above the register's. That version is lower than
+//! the version of any real change. This matters if both sides of a network partition perform the first update
+//! of the same string: the unchanged copies from one side then cannot overwrite the chunks that the other
+//! side has changed.
 //!
 //! If a `SET` replaces the string concurrently with an update, the chunks that are newer than the `SET` are
 //! applied on top of the new string.
@@ -22,15 +22,15 @@ use crate::version::Version;
 /// which is half full on average. With much smaller chunks, the storage engine's overhead per entry would
 /// dominate the cost.
 pub const CHUNK_BYTES: usize = 4 << 10;
-/// Maximum number of chunks in a string. This many chunks hold 4 GiB, which is more than any message can
-/// carry.
+/// Maximum number of chunks in a string. This many chunks hold 4 GiB, which is more than a message between
+/// nodes can carry.
 const CHUNKS_MAX: u128 = 1 << 20;
 
 impl ElementId {
-    /// The ID of a marker element, which says that the register's value must be ignored. The marker is
-    /// written in two cases. In the first, the whole value has been copied into chunks. In the second, the
-    /// value has expired (along with any counter cells based on it), and a command has then created the key
-    /// again by adding elements.
+    /// The ID of a marker element, which says that the key was *rewritten*: its elements have replaced the
+    /// register's value, so that value must be ignored. The marker is written in two cases. In the first, the
+    /// whole value has been copied into chunks. In the second, the value has expired (along with any counter
+    /// cells based on it), and a command has then created the key again by adding elements.
     pub const REWRITTEN: ElementId = ElementId { kind: ElementKind::Chunk, raw: u128::MAX };
 
     /// Whether the element belongs to a string (a chunk or a HyperLogLog sketch) instead of a collection.
@@ -38,8 +38,8 @@ impl ElementId {
         matches!(self.kind, ElementKind::Chunk | ElementKind::Sketch)
     }
 
-    /// Whether this is a chunk beyond the maximum string length. Such a chunk is rejected, because reading
-    /// the string would allocate memory for all the bytes before the chunk.
+    /// Whether this is a chunk beyond the maximum string length. Such a chunk is rejected as malformed,
+    /// because reading the string would allocate memory for all the bytes before the chunk.
     pub(super) fn exceeds_string_limit(self) -> bool {
         self.kind == ElementKind::Chunk && self.raw >= CHUNKS_MAX && self != ElementId::REWRITTEN
     }
@@ -147,7 +147,7 @@ fn start_of(id: ElementId) -> usize {
 }
 
 /// `source` and `target` are two ranges of the same string, which begin at the offsets `source_start` and
-/// `target_start`. Copies the bytes in which they overlap from `source` to `target`.
+/// `target_start`. Copies the overlapping bytes from `source` to `target`.
 fn copy_overlap(target: &mut [u8], target_start: usize, source_start: usize, source: &[u8]) {
     let to = target.get_mut(source_start.saturating_sub(target_start)..).unwrap_or_default();
     let source = source.get(target_start.saturating_sub(source_start)..).unwrap_or_default();

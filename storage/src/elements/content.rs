@@ -3,13 +3,13 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
-/// Maximum length of inline content: enough for a hash field with a short value, or a sorted set member with
-/// its score. Together with one byte for the length and one for the enum tag, this makes a [`Content`]
+/// Maximum length of inline content. It is enough for a hash field with a short value, or a sorted set member
+/// with its score. Together with one byte for the length and one for the enum tag, this makes a [`Content`]
 /// exactly 40 bytes long, so it needs no padding.
 const SHORT_MAX: usize = 38;
 
-/// Bytes that are cheap to clone. Short content is stored inline, so cloning it needs no access to a separate
-/// heap allocation.
+/// Bytes that are cheap to clone. Short content is stored inline, so cloning it does not touch the heap. Long
+/// content is reference-counted.
 #[derive(Clone, Debug)]
 pub(super) enum Content {
     Short { len: u8, bytes: [u8; SHORT_MAX] },

@@ -39,8 +39,8 @@ impl Element {
         split_content(&self.content).map_or(&[], |(name, _)| name)
     }
 
-    /// The value of a hash field or list element, or the [encoded](score_key) score of a sorted set member.
-    /// It is empty for a set member.
+    /// The value of a hash field or list element, or the [encoded](encode_score) score of a sorted set
+    /// member. It is empty for a set member.
     pub fn value(&self) -> &[u8] {
         split_content(&self.content).map_or(&[], |(_, value)| value)
     }
@@ -88,7 +88,7 @@ pub fn score_key(score: f64) -> u64 {
     if bits >> 63 == 0 { bits | 1 << 63 } else { !bits }
 }
 
-/// The inverse of [`score_key`].
+/// The inverse of [`encode_score`].
 pub(super) fn score_of(key: u64) -> f64 {
     f64::from_bits(if key >> 63 == 1 { key & !(1 << 63) } else { !key })
 }

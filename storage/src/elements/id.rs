@@ -1,8 +1,8 @@
 //! Element IDs, which identify an element within its key, and the kinds of collections.
 
 /// The kind of collection that an element belongs to. A key has elements of several Redis types only if the
-/// two sides of a network partition created it with different types. Of those types, the one that is declared
-/// first in this enum then becomes the key's type.
+/// two sides of a network partition created it with different types. The key's type is then whichever of
+/// those types is declared first in this enum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum ElementKind {
@@ -42,9 +42,9 @@ impl ElementKind {
     pub const TYPES: [ElementKind; 5] =
         [ElementKind::Hash, ElementKind::Set, ElementKind::SortedSet, ElementKind::List, ElementKind::Stream];
 
-    /// This kind's bit in a one-byte mask. `StreamEntry` shares the bit of `Stream`. They need no separate
-    /// bits, because a [projection](super::Elements::projection) (a partial copy of a key's elements) that
-    /// omits one of these kinds also omits the other.
+    /// This kind's bit in a one-byte mask. `StreamEntry` shares the bit of `Stream`. The two kinds need no
+    /// separate bits, because a [projection](super::Elements::projection) (a partial copy of a key's
+    /// elements) that omits one of these kinds also omits the other.
     pub(crate) fn bit(self) -> u8 {
         1 << (self as u8).min(ElementKind::Stream as u8)
     }
@@ -55,9 +55,9 @@ impl ElementKind {
     }
 }
 
-/// Identifies an element within its key. In a hash, set or sorted set, `raw` is the hash of the element's
-/// name. In a list, `raw` is the element's position followed by the ID of the actor that pushed the element.
-/// For a stream entry, `raw` is the entry ID.
+/// Identifies an element within its key. In a hash, set or sorted set, `raw` is a 128-bit hash of the
+/// element's name. In a list, `raw` is the element's position followed by the ID of the actor that pushed the
+/// element. For a stream entry, `raw` is the entry ID.
 // Packed, because the 16-byte alignment of `u128` would add 16 bytes of padding to each element.
 #[repr(Rust, packed(8))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

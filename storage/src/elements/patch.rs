@@ -19,10 +19,11 @@ const VERSION_DIRECTIVE: ElementId = ElementId { kind: ElementKind::Metadata, ra
 /// ```text
 /// kind u8 | ID u128 BE | varint: (length of content + 1), or 0 for a deletion | content
 /// ```
+///
 /// An element's content is the length of the name (varint), the name, and the value. The content of the entry
 /// that sets the collection's expiry is a Unix time in milliseconds. The content of a trim watermark is its
 /// position (u64 BE; for streams, see [`StreamTrim::content`]). The content of a [`VERSION_DIRECTIVE`] is the
-/// version of all following entries (hlc u64 BE, node u64 BE).
+/// version of all following entries (hlc u64 BE, node u64 BE). `BE` means big-endian.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Patch(Vec<u8>);
 
@@ -37,7 +38,7 @@ pub struct PatchedElement<'a> {
 
 impl Patch {
     /// Creates a patch with all rows of `elements`. The row that carries the patch must have the version
-    /// `elements.newest()`.
+    /// `elements.newest_version()`.
     pub(crate) fn from_elements(elements: &Elements) -> Patch {
         let (mut patch, mut current_version) =
             (Patch(Vec::with_capacity(elements.bytes())), elements.newest());
@@ -83,8 +84,8 @@ impl Patch {
     }
 
     /// Advances the list's trim watermark `watermark_id` to the position `up_to`. Each such watermark belongs
-    /// to one actor and one side of the list. It deletes the elements that this actor has pushed at positions
-    /// from [`LIST_MIDDLE`](super::LIST_MIDDLE) outward to `up_to`. See
+    /// to one actor and one side of the list. The watermark deletes the elements that its actor has pushed at
+    /// positions from [`LIST_MIDDLE`](super::LIST_MIDDLE) outward to `up_to`. See
     /// [`Elements::list_watermark_after_pop`](super::Elements::list_watermark_after_pop).
     pub fn trim_list(&mut self, watermark_id: ElementId, up_to: u64) {
         self.put_id(watermark_id);

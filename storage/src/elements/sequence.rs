@@ -8,7 +8,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 /// Maximum number of entries in a node, that is, of items in a leaf or of children in a branch. A node holds
-/// one additional entry just before it is split, so its `Vec` needs a capacity of 64, which is a power of
+/// one additional entry just before it is split, so a limit of 63 makes the capacity of its `Vec` a power of
 /// two.
 const NODE_MAX: usize = 63;
 /// The number of low bits that a search drops from the result of [`Key::interpolation_key`], so that
@@ -26,6 +26,7 @@ pub(crate) trait Item: Clone {
     fn key(&self) -> &Self::Key;
 }
 
+/// The sort key of an [`Item`].
 pub(crate) trait Key: Ord + Clone + Debug {
     /// Maps the key to an integer, such that a greater key never gets a smaller integer. A search uses it to
     /// guess the key's index in a node. The more uniformly the integers are distributed, the fewer probes a
@@ -33,6 +34,7 @@ pub(crate) trait Key: Ord + Clone + Debug {
     fn interpolation_key(&self) -> u64;
 }
 
+/// A sequence of items, sorted by key.
 #[derive(Clone, Debug)]
 pub(crate) struct Sequence<T: Item> {
     /// `None` until the first insertion, so that an empty sequence needs no allocation. This matters because
@@ -46,6 +48,7 @@ enum Node<T: Item> {
     Branch(Vec<Child<T>>),
 }
 
+/// An entry of a branch, which refers to one subtree.
 #[derive(Clone, Debug)]
 struct Child<T: Item> {
     /// Number of items in the subtree.
@@ -61,7 +64,7 @@ struct Child<T: Item> {
 struct Search<'k, T: Item> {
     key: &'k T::Key,
     interpolation_key: u64,
-    /// `from` and `to` are a lower and an upper bound on the interpolation keys in the current node.
+    /// The interpolation keys in the current node lie between `lower_bound` and `upper_bound`.
     from: u64,
     to: u64,
 }
@@ -101,7 +104,8 @@ impl<'k, T: Item> Search<'k, T> {
         (at, items.get(at).is_some_and(|item| item.key() == self.key))
     }
 
-    /// The index of the child that would contain the key. Narrows the search bounds to that child.
+    /// Returns the index of the child that would contain the search key. Narrows the search bounds to that
+    /// child.
     fn child(&mut self, children: &[Child<T>]) -> usize {
         let is_before = |at| children.get(at).is_some_and(|child: &Child<T>| child.first <= *self.key);
         let after = self.partition_point(children.len(), is_before);
@@ -206,7 +210,7 @@ impl<T: Item> Sequence<T> {
         }
     }
 
-    /// Inserts `item`. Returns the item that it replaced.
+    /// Inserts `item`. Returns the previous item with the same key, if there was one.
     pub(crate) fn put(&mut self, item: T) -> Option<T> {
         let key = item.key().clone();
         let root = self.root.get_or_insert_with(|| Arc::new(Node::Leaf(Vec::new())));
@@ -275,8 +279,8 @@ impl<T: Item> Node<T> {
         }
     }
 
-    /// Inserts `item` into this subtree. Returns the item that it replaced, and the right half of the node if
-    /// it was split.
+    /// Inserts `item` into this subtree. Returns the previous item with the same key, if there was one, and
+    /// the right half of this node, if the node was split.
     fn put(&mut self, item: T, mut search: Search<'_, T>) -> (Option<T>, Option<Child<T>>) {
         let right = match self {
             Node::Leaf(items) => {
@@ -334,8 +338,8 @@ impl<T: Item> Node<T> {
 }
 
 /// Returns the index at which to split a node that has grown too long (to `len` entries) through an insertion
-/// at the index `at`. If the insertion was at either end, only the new entry is split off, so that a series
-/// of appends or prepends leaves full nodes rather than half-empty ones.
+/// at `insertion_index`. If the insertion was at either end, only the new entry is split off, so that a
+/// series of appends or prepends leaves full nodes rather than half-empty ones.
 fn split_at(at: usize, len: usize) -> usize {
     match at {
         0 => 1,
@@ -344,7 +348,8 @@ fn split_at(at: usize, len: usize) -> usize {
     }
 }
 
-/// Merges the child at the index `at` with a neighbor if they have at most [`MERGED_MAX`] entries together.
+/// Merges the child at `index` with a neighbor if the two have at most [`MERGED_ENTRIES_MAX`] entries
+/// together.
 fn merge<T: Item>(children: &mut Vec<Child<T>>, at: usize) {
     let left = at.saturating_sub(1);
     let Some([one, other]) = children.get(left..left + 2) else { return };

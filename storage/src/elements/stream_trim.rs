@@ -1,18 +1,19 @@
 //! Trim watermarks for streams, which periodically replace the tombstones of deleted elements.
 //!
 //! During a network partition, a stream may have several primaries. A primary's
-//! [rank](ElementId::primary_rank) is its position in the key's preference list. Each primary adds elements
-//! only at IDs that contain its own rank. The primary therefore knows all elements whose IDs contain that
-//! rank, and can write a [trim watermark](super::watermarks): a row that deletes all elements of that rank up
-//! to some ID, except for a list of *retained* elements, which are still live. The watermark advances only
-//! over ranges of IDs that have several tombstones for each retained element. So a stream's size stays
-//! proportional to the number of its live elements, even if an old element is never deleted.
+//! [rank](ElementId::primary_rank) is its position in the key's preference list. (This is unrelated to the
+//! rank of an item in a sorted sequence.) Each primary adds elements only at IDs that contain its own rank.
+//! The primary therefore knows all elements whose IDs contain that rank, and can write a [trim
+//! watermark](super::watermarks): a row that deletes all elements of that rank up to some ID, except for a
+//! list of *retained* elements, which are still live. The watermark advances only if it removes several
+//! tombstones for each element that it must list as retained. So a stream's size stays proportional to the
+//! number of its live elements, even if an old element is never deleted.
 //!
-//! There is one exception, in which a primary may not know an element although the element's ID contains the
-//! primary's rank: a stream entry whose ID was chosen by the client. A primary of any rank may have added
-//! such an entry, possibly on the other side of a network partition. A watermark for stream entries therefore
-//! carries a version vector ([`ObservedWrites`]). The primary that writes a watermark is its *author*. The
-//! watermark removes an entry or tombstone that another primary wrote only if the author had seen that row.
+//! Stream entries whose IDs were chosen by the client are the one exception. A primary of any rank may have
+//! added such an entry, possibly on the other side of a network partition, so the primary whose rank the ID
+//! contains may not know the entry. A watermark for stream entries therefore carries a version vector
+//! ([`ObservedWrites`]). The primary that writes a watermark is its *author*. The watermark removes an entry
+//! or tombstone that another primary wrote only if the author had seen that row.
 
 use std::collections::BTreeMap;
 
@@ -21,9 +22,9 @@ use super::watermarks::TrimWatermark;
 use super::{ElementId, ElementKind, Elements};
 use crate::version::{Hlc, Version};
 
-/// The rank in element IDs that do not belong to any single primary. No trim watermark covers these IDs, so
-/// their tombstones remain until tombstone GC removes them. A primary whose position in the preference list
-/// is 15 or higher also uses this rank.
+/// The rank that an element ID contains if the ID does not belong to any single primary. No trim watermark
+/// covers these IDs, so their tombstones remain until tombstone GC removes them. A primary whose position in
+/// the preference list is 15 or higher also uses this rank.
 pub const SHARED_RANK: u8 = 15;
 /// The position of the lowest bit of the primary's rank within the sequence number of a stream entry ID.
 pub const RANK_SHIFT: u32 = 32;
@@ -57,7 +58,7 @@ pub struct StreamTrim {
 }
 
 /// A version vector. For each primary rank and for each node, it holds the timestamp of the newest write that
-/// the author of a watermark had seen from that rank or node.
+/// the author of a watermark had received from that rank or node.
 ///
 /// Both ranks and nodes are needed. A stream entry records the rank of the primary that added it, but a
 /// tombstone has only its version, which identifies the node that wrote it.
@@ -94,8 +95,8 @@ impl StreamTrim {
     }
 
     /// The content of the watermark's row. It consists of these big-endian fields: `up_to` (u128),
-    /// `remaining` (u64), the length of `observed` (u16), each item of `observed` (tag u8, rank or node u64,
-    /// timestamp u64), and each ID in `retained` (u128).
+    /// `rows_to_rescan` (u64), the length of `observed_writes` (u16), each item of `observed_writes` (tag u8,
+    /// rank or node u64, timestamp u64), and each ID in `retained_ids` (u128).
     pub(crate) fn content(&self) -> Vec<u8> {
         let count = u16::try_from(self.observed.len()).unwrap_or(u16::MAX);
         let mut content = self.up_to.to_be_bytes().to_vec();
@@ -114,9 +115,11 @@ impl StreamTrim {
     }
 }
 
+/// The length of the first two fields of a watermark's content, `up_to` and `rows_to_rescan`.
 const HEADER_BYTES: usize = 24;
 const RAW_ID_BYTES: usize = 16;
 const ORIGIN_BYTES: usize = 9;
+/// The length of one encoded item of [`ObservedWrites`].
 const OBSERVED_BYTES: usize = ORIGIN_BYTES + size_of::<u64>();
 
 /// Splits a watermark's content into its encoded version vector and its retained IDs.
@@ -131,7 +134,7 @@ impl TrimWatermark {
         self.content.first_chunk().map_or(0, |raw| u128::from_be_bytes(*raw))
     }
 
-    /// See [`StreamTrim::remaining`].
+    /// See [`StreamTrim::rows_to_rescan`].
     fn remaining(&self) -> u64 {
         let remaining = self.content.get(RAW_ID_BYTES..).and_then(<[u8]>::first_chunk);
         remaining.map_or(0, |remaining| u64::from_be_bytes(*remaining))
@@ -154,6 +157,8 @@ impl TrimWatermark {
     /// Whether the author of this watermark had seen the row of a stream entry. `content` is `None` for a
     /// tombstone.
     pub(super) fn has_observed(&self, id: ElementId, version: Version, content: Option<&[u8]>) -> bool {
+        // A stream entry's name stores the rank of the primary that added the entry. An empty name means rank
+        // 0.
         let rank = content.and_then(split_content).map(|(name, _)| name.first().copied().unwrap_or(0));
         let is_row_writer =
             |origin| origin == WriteOrigin::Node(version.node) || Some(origin) == rank.map(WriteOrigin::Rank);
@@ -247,9 +252,9 @@ impl Elements {
     /// Computes the version vector for a new watermark: it includes the writes whose versions appear in the
     /// stream's current rows, and the writes that the author of the `previous` watermark had seen.
     fn observed(&self, previous: Option<&TrimWatermark>) -> ObservedWrites {
-        // A stream's metadata begins with one element for each rank. Every `XADD` rewrites the element for
-        // the rank of the primary that executes it, so that element has the version of the rank's latest
-        // `XADD`.
+        // A stream's metadata begins with one element for each rank. A primary rewrites the element for its
+        // own rank whenever it executes `XADD`. The element's version is therefore that of the latest `XADD`
+        // by a primary of that rank.
         let rank_elements = self.iter(ElementKind::Stream, 0).map_while(|element| {
             Some((u8::try_from(element.id.raw).ok().filter(|rank| *rank <= SHARED_RANK)?, element.version))
         });
@@ -315,8 +320,8 @@ mod tests {
     }
 
     proptest! {
-        /// The primary of rank 0 trims the stream. The elements whose numbers are in `others` belong to a
-        /// primary of another rank, and those in `survivors` are never deleted.
+        /// The primary of rank 0 trims the stream. The elements whose numbers are in `other_rank_numbers`
+        /// belong to a primary of another rank, and those in `never_deleted_numbers` are never deleted.
         #[test]
         fn trimming_limits_the_number_of_tombstones_and_preserves_live_elements(
             others in prop::collection::btree_set(0u64..400, 0..16),
@@ -360,7 +365,7 @@ mod tests {
             prop_assert_eq!(remaining, survivors.iter().map(|id| element_id(*id)).collect::<BTreeSet<ElementId>>());
             // At least 384 elements were deleted, so without trimming there would be at least twice as many
             // tombstones as this limit.
-            prop_assert!(tombstones_max <= 192, "{tombstones_max} tombstones");
+            prop_assert!(tombstones_max <= 192, "the stream had up to {tombstones_max} tombstones");
             let mut reversed = Elements::default();
             log.iter().rev().for_each(|(hlc, patch)| apply(&mut reversed, *hlc, patch.clone()));
             prop_assert_eq!((reversed.digest(), reversed.len(kind)), (elements.digest(), elements.len(kind)));

@@ -109,7 +109,7 @@ fn visible_state(
 
 proptest! {
     #[test]
-    fn the_order_of_rows_does_not_matter(steps in steps(), order: Vec<prop::sample::Index>) {
+    fn rows_merge_to_the_same_record_in_any_order(steps in steps(), order: Vec<prop::sample::Index>) {
         let (sorted, mut shuffled) = (record_of(&steps), steps.clone());
         for at in order {
             let at = at.index(shuffled.len() + 1);
@@ -132,7 +132,8 @@ proptest! {
     fn replicas_converge_after_exchanging_the_elements_whose_bucket_digests_differ(
         steps in steps(), sides: [u16; 2]
     ) {
-        // `sides` has one bit mask for each of the two replicas. It selects the steps that the replica has.
+        // `step_masks` has one bit mask for each of the two replicas. A mask selects the steps that its
+        // replica has received.
         let steps_of_side = |side: u16| -> Vec<_> {
             steps.iter().enumerate().filter(|(at, _)| side >> at & 1 > 0).map(|(_, step)| step.clone()).collect()
         };
@@ -180,7 +181,7 @@ proptest! {
     }
 
     #[test]
-    fn reads_match_the_merged_rows_across_restarts_and_flushdb(
+    fn a_read_returns_the_merge_of_all_written_rows_even_after_restarts_and_flushdb(
         steps in steps(), restart_mask in any::<u16>(), flush_mask in any::<u16>()
     ) {
         let disk = MemoryDisk::new();

@@ -2,12 +2,12 @@
 //!
 //! A list element's ID consists of a *position* (the upper 64 bits) and the actor that pushed it. Positions
 //! are assigned outward from [`LIST_MIDDLE`], the *middle* of the list: they decrease on the left side and
-//! increase on the right side. Once all elements that an actor pushed on one side have been popped up to some
-//! position, the actor records that position in a single row, its *trim watermark*. A replica that receives
-//! the row drops those elements. Only the actor that pushed the elements may write the watermark, because no
-//! other actor is guaranteed to know all of them. A position is *covered* by a watermark, or *below* it, if
-//! it lies between the middle of the list and the watermark's position. A watermark never supersedes a row
-//! whose version is newer than the watermark's, even if it covers the row's position.
+//! increase on the right side. Once all elements that an actor pushed between the middle and some position
+//! have been popped, the actor records that position in a single row, its *trim watermark*. A replica that
+//! receives the row drops those elements. Only the actor that pushed the elements may write the watermark,
+//! because no other actor is guaranteed to know all of them. A position is *covered* by a watermark, or
+//! *below* it, if it lies between the middle of the list and the watermark's position. A watermark never
+//! supersedes a row whose version is newer than the watermark's, even if it covers the row's position.
 //!
 //! Streams also have trim watermarks: see [`StreamTrim`](super::StreamTrim).
 
@@ -55,10 +55,11 @@ impl TrimWatermark {
 }
 
 impl ElementId {
-    /// The ID of the watermark row that can cover the element `pushed`. Each actor has one such row for each
-    /// side of the list. Returns `None` if `pushed` is not a list element.
+    /// The ID of the watermark row that can cover the element `element_id`. Each actor has one such row for
+    /// each side of the list. Returns `None` if `element_id` is not a list element.
     fn list_watermark_id(pushed: ElementId) -> Option<ElementId> {
         let (position, actor) = pushed.halves();
+        // The upper 64 bits of the ID are 1 for the left side, and 2 for the right side.
         let side_tag = 1 + u128::from(position >= LIST_MIDDLE);
         (pushed.kind == ElementKind::List)
             .then_some(ElementId { kind: ElementKind::Metadata, raw: side_tag << 64 | u128::from(actor) })
@@ -66,7 +67,7 @@ impl ElementId {
 }
 
 impl Elements {
-    /// The watermark that can cover the list or stream element `pushed`, if one exists.
+    /// The watermark that can cover the list or stream element `element_id`, if one exists.
     fn watermark_for(&self, pushed: ElementId) -> Option<&TrimWatermark> {
         if self.watermarks.len() == 0 {
             return None;
@@ -106,8 +107,8 @@ impl Elements {
         true
     }
 
-    /// Drops the list elements and tombstones that `watermark` supersedes. The tombstones below the
-    /// `previous` watermark were already dropped.
+    /// Drops the list elements and tombstones that `watermark` supersedes. The tombstones that the `previous`
+    /// watermark covered were already dropped, so they are not searched for again.
     fn drop_trimmed_from_list(&mut self, watermark: &TrimWatermark, previous: Option<&TrimWatermark>) {
         let raw = |position: u64, actor: u64| u128::from(position) << 64 | u128::from(actor);
         let element_id = |raw| ElementId { kind: ElementKind::List, raw };
@@ -133,8 +134,8 @@ impl Elements {
         trimmed.into_iter().for_each(|element_id| self.remove_tombstone(element_id));
     }
 
-    /// Describes the right or left side of the list, as it will be once the writes in `changed` are applied.
-    /// In `changed`, `None` stands for a deletion.
+    /// Describes the right or left side of the list, as it will be once the writes in `changes` are applied.
+    /// In `changes`, `None` stands for a deletion.
     pub fn list_side(&self, is_right: bool, changed: &BTreeMap<ElementId, Option<Element>>) -> ListSide {
         let middle =
             self.live.rank(&ElementId { kind: ElementKind::List, raw: u128::from(LIST_MIDDLE) << 64 });
@@ -166,7 +167,7 @@ impl Elements {
         }
     }
 
-    /// Computes a watermark that deletes the element `popped`. `list_side` describes the side of the list
+    /// Computes a watermark that deletes the element `popped_id`. `list_side` describes the side of the list
     /// that the element was on. Returns the ID of the watermark's row, and the position up to which the
     /// watermark trims the list. Returns `None` if the watermark would also cover the position of a live
     /// element, in which case the deletion needs a tombstone.
@@ -231,12 +232,12 @@ pub struct ListSide {
     outermost_tombstone: Option<u64>,
 }
 
-/// Of two positions on the same side of a list, the one closer to the middle.
+/// Returns whichever of two positions on the same side of a list is closer to the middle.
 fn inner_position(one: u64, other: u64) -> u64 {
     if outer_position(one, other) == one { other } else { one }
 }
 
-/// Of two positions on the same side of a list, the one further from the middle.
+/// Returns whichever of two positions on the same side of a list is further from the middle.
 pub fn outer_position(one: u64, other: u64) -> u64 {
     if one >= LIST_MIDDLE { one.max(other) } else { one.min(other) }
 }

@@ -1,5 +1,5 @@
-//! Tests that sample rows (*golden* rows) are encoded as fixed, known bytes, and that decoding an encoded row
-//! restores the original row.
+//! Tests that sample rows are encoded as fixed, known bytes, and that decoding an encoded row restores the
+//! original row.
 //!
 //! Decoding must reject truncated row keys, and must never panic on corrupt bytes.
 

@@ -32,7 +32,7 @@ pub struct MemoryDisk {
 /// Blocks callers during an injected disk hang.
 #[derive(Debug, Default)]
 struct Hang {
-    /// Whether the disk hangs, and the number of blocked callers.
+    /// A pair: whether the disk is hanging, and the number of blocked callers.
     state: Mutex<(bool, usize)>,
     changed: Condvar,
 }
@@ -40,7 +40,7 @@ struct Hang {
 #[derive(Debug, Default)]
 struct Disk {
     families: [Entries; Family::ALL.len()],
-    /// Undo log: the entries replaced by each batch since the last sync, oldest batch first.
+    /// The entries replaced by each batch since the last sync, oldest batch first.
     unsynced: Vec<Vec<ReplacedEntry>>,
     writes: u64,
     syncs: u64,
@@ -68,7 +68,8 @@ impl MemoryDisk {
         MemoryDisk::default()
     }
 
-    /// Simulates a power failure: only the first `surviving` batches written since the last sync survive.
+    /// Simulates a power failure: of the batches written since the last sync, all but the first
+    /// `surviving_batches` are lost. Also clears injected write and sync faults.
     pub fn crash(&self, surviving: usize) {
         let mut disk = self.disk.write();
         while disk.unsynced.len() > surviving {
@@ -108,8 +109,8 @@ impl MemoryDisk {
         self.disk.write().free_bytes = bytes;
     }
 
-    /// Sets whether disk reads and syncs block. Writes that do not request a sync and memory-only reads never
-    /// block.
+    /// Sets whether disk reads and syncs block. Memory-only reads never block, and neither do writes that do
+    /// not request a sync.
     pub fn set_hanging(&self, is_hanging: bool) {
         self.hang.state.lock().0 = is_hanging;
         self.hang.changed.notify_all();
@@ -305,9 +306,9 @@ impl Engine for MemoryEngine {
     fn compact(&self) -> Result<(), StorageError> {
         let mut superseded = SupersededFilter::new(self.flush_versions.all());
         let mut disk = self.disk.disk.write();
-        // Treat all writes as synced, as RocksDB compacts only data that it has flushed to files. Otherwise a
-        // crash could undo a newer row after the compaction has dropped the older row of the same cell, and
-        // both rows would be lost.
+        // Treat all writes as synced, because RocksDB compacts only data that it has flushed to files.
+        // Otherwise a crash could undo a newer row after the compaction has dropped the older row of the same
+        // cell, and both rows would be lost.
         disk.unsynced.clear();
         let [rows, ..] = &mut disk.families;
         rows.retain(|key, value| !superseded.should_drop(key, value));

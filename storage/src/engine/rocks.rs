@@ -40,8 +40,8 @@ const LARGE_BATCH_BYTES: usize = 1 << 20;
 const BUFFERED_FLUSHES_MAX: usize = 4;
 
 /// The RocksDB error messages that are taken to mean that the disk is full. The second message says only that
-/// an earlier write failed. If that earlier write failed for a reason other than a full disk, the real error
-/// has already been reported to its caller.
+/// an earlier write failed. Treating it as a full disk hides no error, because the real cause was already
+/// reported to the caller of that earlier write.
 const NO_SPACE_MESSAGES: [&str; 2] = ["No space left on device", "Writer has previous error"];
 
 /// An engine that stores its entries in a RocksDB database.
@@ -49,7 +49,8 @@ pub(crate) struct RocksEngine {
     // The iterator pools are declared before the database, so that they are dropped first.
     memory_iterators: IteratorPool,
     disk_iterators: IteratorPool,
-    /// The open database; `None` if reopening it failed. Write-locked while it is being reopened.
+    /// The open database, or `None` if reopening it has failed. The write lock is held while the database is
+    /// being reopened.
     open: RwLock<Option<Arc<DB>>>,
     /// Set after a write has failed, or if the database could not be opened for writing. Writes are rejected
     /// until the database is reopened.
@@ -190,15 +191,15 @@ impl RocksEngine {
             db.write_opt(WriteBatch::from_data(batch), options).map_err(|error| self.storage_error(error))
         });
         // A write reads no SST file, so a corruption error must come from a background compaction that has
-        // read a corrupt block. None of the batch was written.
+        // read a corrupt block. No part of the batch was written.
         if let Err(StorageError::Corrupt { .. }) = written {
             self.stop_writes();
         }
         written
     }
 
-    /// If the memtables hold more than `flushes_max` times [`StoreOptions::memtable_bytes`], flushes them and
-    /// waits for the flush to finish.
+    /// If the memtables hold more than `limit_factor` times [`StoreOptions::memtable_bytes`], flushes them
+    /// and waits for the flush to finish.
     fn limit_memtables(&self, db: &DB, flushes_max: usize) -> Result<(), StorageError> {
         let bytes_max = self.tuning.memtable_bytes * flushes_max;
         if int_property(db, properties::CUR_SIZE_ALL_MEM_TABLES) <= bytes_max as u64 {
@@ -207,8 +208,8 @@ impl RocksEngine {
         with_flush_watchdog(db, || db.flush()).map_err(|error| self.storage_error(error))
     }
 
-    /// Walks the entries whose keys begin with `key_prefix`. `iterator` is confined to the keys with the same
-    /// first four bytes (the ring position), which include all of these entries.
+    /// Walks the entries whose keys begin with `key_prefix`. `iterator` returns only keys whose first four
+    /// bytes (the ring position) equal those of `key_prefix`, so it can reach all of these entries.
     fn walk_prefix(
         &self,
         iterator: &mut DBRawIterator<'_>,
@@ -416,9 +417,9 @@ impl Engine for RocksEngine {
             return Ok(());
         }
         drop((db, maintenance));
-        // Otherwise, assume that the disk was full. Once the disk has been full, RocksDB rejects compactions
-        // whose input is larger than the free space, even if the output would be tiny. Reopening the database
-        // lifts that restriction.
+        // Otherwise, assume that the disk was full. After it has encountered a full disk, RocksDB rejects
+        // compactions whose input is larger than the free space, even if the output would be tiny. Reopening
+        // the database lifts that restriction.
         self.stop_writes();
         self.make_writable()?;
         Err(StorageError::Full { detail: "a compaction was aborted".into() })

@@ -62,10 +62,11 @@ impl<'a> LargeKeyReader<'a> {
         self.base
     }
 
-    /// Reads the key's record. Rows that apply to the whole collection, such as its expiry, are always
-    /// included. For every other element whose ID is at least `from`, the callback `choose` decides what to
-    /// do. It receives the ID, version and content (`None` for a tombstone) of the element's newest row.
-    /// Superseded and trimmed elements are skipped without calling `choose`.
+    /// Reads the key's record. Elements that apply to the whole key, such as the one that holds its expiry,
+    /// are always included. For every other element whose ID is at least `first_id`, the callback `choose`
+    /// decides what to do. It receives the ID, version and content (`None` for a tombstone) of the element's
+    /// newest row. Elements that are superseded, or that a trim watermark has removed, are skipped without
+    /// calling `choose`.
     pub(crate) fn scan(
         &self,
         strings: Strings,
@@ -128,8 +129,8 @@ impl<'a> LargeKeyReader<'a> {
         })
     }
 
-    /// Reads a projection: the elements with the encoded IDs in `ids` and, for each kind of element, whether
-    /// the key has further elements. Long strings are left empty.
+    /// Reads a projection: a record with only the elements whose encoded IDs are in `ids`. For each kind of
+    /// element, the record also says whether the key has further elements. Long strings are left empty.
     pub(crate) fn projection(&self, ids: &[u8]) -> Result<RecordAssembler, StorageError> {
         let requested: BTreeSet<ElementId> =
             ElementId::decode_all(ids).chain([ElementId::REWRITTEN]).collect();
@@ -150,6 +151,8 @@ impl<'a> LargeKeyReader<'a> {
             if !elements.has_omitted(id.kind) {
                 return Ok(Advance::NextCell);
             }
+            // The key is now known to have further elements of this kind. Skip ahead to the next requested
+            // element or to the next kind, whichever comes first.
             let next_kind = ElementKind::from_code(id.kind as u8 + 1).map(|kind| ElementId { kind, raw: 0 });
             let next = requested.range(id..).next().copied().into_iter().chain(next_kind).min();
             Ok(next.map_or(Advance::Register, Advance::Element))

@@ -33,8 +33,8 @@ impl MissBackoff {
 mod tests {
     use super::*;
 
-    /// Calls [`MissBackoff::attempt`] `calls` times with a read that returns `found`. Returns how often the
-    /// read actually ran.
+    /// Calls [`MissBackoff::attempt`] `calls` times with a read that returns `read_result`. Returns how often
+    /// the read actually ran.
     fn attempts(backoff: &MissBackoff, calls: u32, found: Option<()>) -> u32 {
         let mut attempts = 0;
         for _ in 0..calls {

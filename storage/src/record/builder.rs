@@ -103,7 +103,7 @@ impl<'a> RecordBuilder<'a> {
                 }
             }
             // A record stores its number of counter cells in 16 bits. A key has one cell for each actor that
-            // has incremented it, so it gains at most about one cell per node restart, and is unlikely to
+            // has incremented it, and new actors appear mainly when nodes restart, so a key is unlikely to
             // reach the limit. Cells beyond the limit are ignored.
             Err(at) if self.counters.len() < usize::from(u16::MAX) => self.counters.insert(at, cell),
             Err(_) => {}

@@ -40,6 +40,8 @@ impl EffectiveExpiry {
         match (Register::of(row), row.body) {
             (Some(register), _) if register.version > flush_version => register.effective_expiry(),
             (Some(_), _) => EffectiveExpiry::ABSENT,
+            // Without a register row, a counter cell contributes to the value only if its base is the flush
+            // version.
             (None, Body::Counter { base, .. }) if base == flush_version && row.version > flush_version => {
                 EffectiveExpiry::NEVER
             }
@@ -101,6 +103,8 @@ impl Record {
     /// value.
     fn effective_sibling_expiry(&self) -> EffectiveExpiry {
         let state = self.sibling_state();
+        // No expiry is as early as time 0, so this filter removes only the siblings whose values the expiry
+        // sweeper has freed.
         let live = state.set.siblings().iter().filter(|sibling| sibling.is_live(UnixMillis(0)));
         let latest = live
             .map(|sibling| EffectiveExpiry::from_expiry(sibling.expiry))

@@ -2,8 +2,10 @@
 //!
 //! ```text
 //! marker u8 = 64 | omitted kinds u8 | head length u32 | head (a record without elements) | elements
-//! element = ID (kind u8, u128 BE) | version (hlc u64, node u64) | length + 1 varint (0: tombstone) | content
+//! element = ID (kind u8, u128 BE) | version (hlc u64, node u64) | length varint | content
 //! ```
+//!
+//! An element's `length` is 0 for a tombstone, and otherwise the length of the content plus 1.
 //!
 //! A read may request only some of a key's elements. The field `omitted kinds` is then a bit mask with one
 //! bit per [`ElementKind`]. A bit is set if the key has elements of that kind that the record leaves out.

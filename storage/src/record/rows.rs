@@ -78,6 +78,8 @@ impl Record {
     /// another cell that supersedes `row`.
     pub fn covers(&self, row: &Row<'_>) -> bool {
         match (row.cell, row.body) {
+            // The record has this row. It still needs the row's value if the expiry sweeper has freed that
+            // value too early.
             (Cell::Register, _) if row.version == self.base() => {
                 row.body == Body::Tombstone || !self.is_swept_too_early()
             }

@@ -15,20 +15,21 @@
 //!
 //! A record drops a cell as redundant in two cases:
 //!
-//! 1. A newer cell with the same base descends from it. So once a write has seen all other writes, the cell
-//!    of that write is the only one left.
+//! 1. A newer cell with the same base descends from the cell. So once a write has seen all other writes, the
+//!    cell of that write is the only one left.
 //!
-//! 2. Its base is older than the greatest base, and its own version is not above the greatest base either.
+//! 2. The cell's base is older than the greatest base, and the cell's version is not newer than that greatest
+//!    base.
 //!
 //! Dropping these cells loses nothing, even if an older row of a dropped cell arrives again. An actor's later
 //! rows descend from its earlier ones, so whatever superseded the cell's newest row also supersedes the older
 //! row. The merge of records therefore remains commutative, associative and idempotent.
 //!
-//! Both cases require the superseding row to be newer than the cell. If that row has an *older* version, the
-//! cell is kept although it is redundant. The reason is that the cell's actor must give its next row a higher
-//! version than the cell has now, and only the cell itself records that version. If the kept cell has an
-//! outdated base, reads ignore the cell. That happens when a `SET` on a node with a lagging clock is
-//! concurrent with a write that has a causal context.
+//! In both cases, the row that makes the cell redundant must be newer than the cell. If that row has an
+//! *older* version, the cell is kept although it is redundant. The reason is that the cell's actor must give
+//! its next row a higher version than the cell has now, and only the cell itself records that version. If the
+//! kept cell has an outdated base, reads ignore the cell. A cell is kept with an outdated base when a `SET`
+//! on a node with a lagging clock is concurrent with a write that has a causal context.
 
 use std::borrow::Cow;
 
@@ -56,7 +57,7 @@ pub struct SiblingCell<'a> {
     pub set: &'a [u8],
 }
 
-/// The join of all sibling cells of a record.
+/// The join (merge) of the sibling cells of a record.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SiblingState<'a> {
     /// The version that the set is based on: the register's version, or the base of a sibling cell if that
@@ -65,9 +66,9 @@ pub struct SiblingState<'a> {
     /// The values written with a causal context. In the set's version vector, the reserved actor [`PLAIN`]
     /// stands for the writes without a context.
     pub set: SiblingSet<'a>,
-    /// The *plain* value is the value that was written without a context. If there is one, this field holds
-    /// its *dot*, the pair of actor and timestamp that identifies the write. The dot's actor is [`PLAIN`]. A
-    /// write replaces the plain value only if its context covers this dot.
+    /// The dot of the *plain* value, which is the value that was written without a context; `None` if there
+    /// is no such value. A *dot* is the pair of actor and timestamp that identifies a write. The actor of
+    /// this dot is [`PLAIN`]. A write replaces the plain value only if its context covers this dot.
     pub plain: Option<Dot>,
 }
 

@@ -23,7 +23,7 @@ fn counter_row(actor: u64, hlc: u64, base: Version, sum: i64) -> Row<'static> {
 }
 
 #[test]
-fn register_round_trips_with_and_without_expiry() {
+fn a_register_round_trips_with_and_without_expiry() {
     for (expiry, value) in [(None, Some(&b"v"[..])), (Some(UnixMillis(2_000)), Some(b"")), (None, None)] {
         let record = Record::from_register(version(5), expiry, value);
         let decoded = Record::decode(record.encoded()).unwrap();
@@ -150,7 +150,7 @@ fn decoding_rejects_corrupt_records_without_panicking() {
         .merge(&Record::from_row(&counter_row(1, 6, version(5), 3)));
     let good = record.encoded();
     for end in 1..66 {
-        assert_eq!(Record::decode(&good[..end]), Err(MalformedRecord), "cut at {end}");
+        assert_eq!(Record::decode(&good[..end]), Err(MalformedRecord), "truncated to {end} bytes");
     }
     let [text_encoding, invalid_encoding] = [1 << ENCODING_SHIFT, 3 << ENCODING_SHIFT];
     for flags in
@@ -174,8 +174,8 @@ fn integers_are_parsed_as_in_redis() {
     }
 }
 
-/// A row of the sibling cell of `actor`, for a write of `value`. `seen` is the write's causal context, as
-/// pairs of an actor and the timestamp of the last write that was seen from that actor.
+/// A row of the sibling cell of `actor`, for a write of `value`. `seen_writes` is the write's causal context,
+/// as pairs of an actor and the timestamp of the last write that was seen from that actor.
 fn sibling_row(
     actor: u64,
     hlc: u64,
@@ -261,15 +261,15 @@ fn the_newer_of_two_equivalent_sibling_cells_wins_on_every_replica() {
 #[test]
 fn the_newest_sibling_is_the_visible_value_until_it_expires() {
     let mut set = SiblingSet::default();
-    set.put(Sibling::new(Dot { event: 8, actor: 1 }, Some(NOW), b"gone"));
-    set.put(Sibling::new(Dot { event: 7, actor: 2 }, Some(UnixMillis(9_000)), b"later"));
+    set.put(Sibling::new(Dot { event: 8, actor: 1 }, Some(NOW), b"newest"));
+    set.put(Sibling::new(Dot { event: 7, actor: 2 }, Some(UnixMillis(9_000)), b"middle"));
     set.put(Sibling::new(Dot { event: 6, actor: 3 }, None, b"oldest"));
     let mut bytes = Vec::new();
     set.encode(&mut bytes);
     let body = Body::Siblings { base: Version::ZERO, set: &bytes };
     let row = Row { body, ..sibling_row(1, 8, Version::ZERO, &[], b"") };
     let record = Record::from_row(&row);
-    assert_eq!(record.view(NOW), Some(ValueView::Bytes(b"later")));
+    assert_eq!(record.view(NOW), Some(ValueView::Bytes(b"middle")));
     assert_eq!(record.expiry(NOW), Some(UnixMillis(9_000)));
     assert_eq!(record.view(UnixMillis(9_000)), Some(ValueView::Bytes(b"oldest")));
     assert_eq!(record.expiry(UnixMillis(9_000)), None);
@@ -287,7 +287,7 @@ fn a_counter_is_a_sibling_of_values_that_were_written_with_a_causal_context() {
     let record = record.merge(&Record::from_row(&replaced));
     assert_eq!(record.siblings(NOW).len(), 1);
     let incremented_again = record.merge(&Record::from_row(&counter_row(1, 9, Version::ZERO, 4)));
-    assert_eq!(incremented_again.siblings(NOW).len(), 2, "a new increment revives the counter");
+    assert_eq!(incremented_again.siblings(NOW).len(), 2, "a new increment makes the counter a sibling again");
 }
 
 #[test]
@@ -297,7 +297,7 @@ fn corrupt_sibling_cells_are_rejected_without_panicking() {
     let good = record.encoded();
     assert_eq!(Record::decode(good), Ok(record.clone()));
     for end in 1..good.len() - b"value".len() {
-        assert_eq!(Record::decode(&good[..end]), Err(MalformedRecord), "cut at {end}");
+        assert_eq!(Record::decode(&good[..end]), Err(MalformedRecord), "truncated to {end} bytes");
     }
     for at in 0..good.len() {
         for bits in [1, 0x80, 0xff] {
@@ -313,7 +313,7 @@ fn corrupt_sibling_cells_are_rejected_without_panicking() {
 }
 
 #[test]
-fn a_hyperloglog_without_a_register_value_is_live() {
+fn a_key_with_hyperloglog_additions_but_no_stored_string_is_live() {
     let mut patch = Patch::default();
     patch.put(ElementId::sketch(1), b"", &HyperLogLog::default().into_bytes());
     let patch = patch.into_bytes();

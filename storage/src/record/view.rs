@@ -76,8 +76,8 @@ impl Record {
         )
     }
 
-    /// The memory that the record takes once its string is assembled, in bytes. That exceeds
-    /// [`Record::bytes`] for a sparse string, whose chunks of zeros are not stored.
+    /// The memory that the record takes once its string has been assembled from chunks, in bytes. That
+    /// exceeds [`Record::bytes`] for a sparse string, whose chunks of zeros are not stored.
     pub fn assembled_bytes(&self) -> usize {
         let chunked = self.elements().filter(|elements| elements.len(ElementKind::Chunk) > 0);
         self.bytes().max(chunked.map_or(0, |elements| ChunkedString::new(&[], elements).len()))
@@ -125,8 +125,8 @@ impl Record {
         }
     }
 
-    /// Whether the key still has rows, but ceased to exist without a tombstone: it expired, or its last
-    /// sibling is gone.
+    /// Whether the key still has rows, but has ceased to exist without a tombstone: the key has expired, or
+    /// all its siblings have expired or been deleted.
     pub fn has_implicitly_deleted_rows(&self, now: UnixMillis) -> bool {
         self.has_expired(now) || self.has_sibling_cells() && !self.is_live(now)
     }
@@ -152,16 +152,17 @@ impl Record {
         value.filter(|_| !elements.is_rewritten())
     }
 
-    /// The collection's type if it has not expired, regardless of whether a string hides it.
+    /// The collection's type if it has not expired, even if clients do not see the collection because the key
+    /// also has a live string.
     fn unexpired_kind(&self, now: UnixMillis) -> Option<ElementKind> {
         let elements = self.elements().filter(|elements| elements.expiry().is_none_or(|at| at > now))?;
         elements.kind()
     }
 
-    /// The counter cells that contribute to the value: those whose base is the newest register row, which may
-    /// be a tombstone, or [`Version::ZERO`] if the key has no register row. If the key has expired and was
-    /// then [recreated](crate::ElementId::REWRITTEN), the cells that were written before it was recreated are
-    /// excluded.
+    /// The counter cells that contribute to the value: those whose base is the version of the newest register
+    /// row, even if that row is a tombstone. If the key has no register row, the base must be
+    /// [`Version::ZERO`]. If the key has expired and was then [recreated](crate::ElementId::REWRITTEN), the
+    /// cells that were written before it was recreated are excluded.
     pub fn active_counters(&self) -> impl Iterator<Item = CounterCell> + '_ {
         self.active_counters_above(Version::ZERO)
     }

@@ -45,9 +45,10 @@ impl Record {
     }
 
     /// Whether the key is *dead* at `gc_watermark`, that is, was deleted or had expired by that time. For a
-    /// string, this means that its register is at or below the watermark, and is either a tombstone that no
-    /// counter is based on or a value that had expired by then. The result depends only on the rows and the
-    /// watermark, not on a clock, so replicas with the same rows agree.
+    /// string, this means that the timestamp of its register row is at or below the watermark, and that the
+    /// row is either a tombstone on which no counter cell is based, or a value that had expired by then. The
+    /// result depends only on the rows and the watermark, not on a clock, so replicas with the same rows
+    /// agree.
     pub fn is_dead_at(&self, gc_watermark: Hlc) -> bool {
         if !self.may_be_dead() {
             return false;

@@ -178,7 +178,7 @@ proptest! {
     /// *Sweeping* frees the values that have expired. Afterward, `join` must still be commutative,
     /// associative and idempotent, and `descends_from` must give the same results as before.
     #[test]
-    fn sweeping_preserves_the_properties_of_join_and_the_causal_order(
+    fn sweeping_preserves_the_causal_order_and_the_properties_of_join(
         steps in prop::collection::vec(any_step(), 1..60),
         expiries in prop::collection::vec(0..4u64, 1..20),
         sweep_times in prop::collection::vec(0..5u64, REPLICAS),
@@ -193,6 +193,7 @@ proptest! {
                 sibling.expiry = (at > 0).then_some(UnixMillis(at));
             }
             let due = set.siblings.iter().filter(|sibling| !sibling.is_live(UnixMillis(*now))).count();
+            // Each value is 8 bytes long.
             prop_assert_eq!(set.sweep(UnixMillis(*now)), (due > 0).then_some(due * 8));
             prop_assert_eq!((set.swept_count(), set.sweep(UnixMillis(*now))), (due, None));
             prop_assert!(set.due_at().is_none_or(|at| at > UnixMillis(*now)));
@@ -230,7 +231,7 @@ proptest! {
             set.encode(&mut bytes);
             prop_assert_eq!(SiblingSet::decode(&bytes), Ok(set));
             for end in 0..bytes.len() {
-                prop_assert!(SiblingSet::decode(&bytes[..end]).is_err(), "cut at {}", end);
+                prop_assert!(SiblingSet::decode(&bytes[..end]).is_err(), "truncated to {} bytes", end);
             }
             bytes.push(0);
             prop_assert!(SiblingSet::decode(&bytes).is_err());
@@ -271,7 +272,7 @@ fn excessive_counts_and_other_malformed_encodings_are_rejected() {
 }
 
 #[test]
-fn the_encoding_is_the_documented_one() {
+fn the_encoding_matches_the_documented_layout() {
     let mut set = SiblingSet::default();
     set.put(Sibling::new(Dot { event: 3, actor: 7 }, None, b"ab"));
     set.put(Sibling::new(Dot { event: 5, actor: 7 }, Some(UnixMillis(200)), b"c"));
@@ -292,7 +293,8 @@ fn the_encoding_is_the_documented_one() {
     expected.extend_from_slice(&[2, 0, 2, 0, 3, 0, 0, 0xc8, 0x01, 0]);
     expected.extend_from_slice(b"ab");
     assert_eq!(swept, expected);
-    // A value without an expiry cannot be swept, and a set without swept values must use format 1.
+    // These encodings are invalid: a swept value must have an expiry, and a set without swept values must use
+    // format 1.
     let encoded_set =
         |format: u8, sibling_headers: &[u8]| [&[format][..], &swept[1..18], sibling_headers].concat();
     for bytes in

@@ -7,9 +7,12 @@
 //! set      format u8 = 1 | vector
 //!          count varint | count × sibling header                    by ascending actor, then event
 //!          values
-//! header   actor's index in the vector varint | (actor's last event - sibling's event) varint
-//!          | expiry ms varint (0: none) | value length varint
+//! header   actor index varint | event offset varint | expiry ms varint (0: none) | value length varint
 //! ```
+//!
+//! In a sibling's header, `actor index` is the position of the sibling's actor in the vector, and
+//! `event offset` is that actor's event in the vector minus the sibling's event.
+//!
 //! A set that has a *swept* sibling, one whose value has expired and was freed, uses format 2. Format 2
 //! differs from format 1 only in the field `value length`. That field is 0 for a swept sibling, and is the
 //! value's length plus 1 for any other sibling. A swept sibling must have an expiry.
@@ -56,7 +59,7 @@ impl VersionVector {
 }
 
 impl<'a> SiblingSet<'a> {
-    /// Appends the encoded form. The set must have at most [`ACTORS_MAX`] actors and [`SIBLINGS_ENCODED_MAX`]
+    /// Appends the encoded form. The set must have at most [`ACTORS_MAX`] actors and [`ENCODED_SIBLINGS_MAX`]
     /// values.
     pub fn encode(&self, out: &mut Vec<u8>) {
         debug_assert!(self.seen.len() <= ACTORS_MAX, "the writer must limit the number of actors");

@@ -8,13 +8,13 @@ use crate::key::{KeyRef, Slot};
 use crate::scan::{self, Detail, PREFIX_END, ScanPage, ScanSpec};
 use crate::version::Version;
 
-/// [`Checkpoint::page`] ends a page once the page has reached this number of keys, or `PAGE_BYTES` bytes.
+/// [`Checkpoint::page`] ends a page once it has `PAGE_KEYS_MAX` keys or `PAGE_BYTES_MAX` bytes.
 const PAGE_KEYS: usize = 1_024;
 const PAGE_BYTES: usize = 4 << 20;
 
 impl Store {
-    /// Creates a copy of the store, with all earlier commits, in the new directory `to`. The copy's SST files
-    /// are hard links to the originals. Blocks until the memtables have been flushed.
+    /// Creates a copy of the store, with all earlier commits, in the new directory `dir`. The copy's SST
+    /// files are hard links to the originals. Blocks until the memtables have been flushed.
     pub fn checkpoint(&self, to: &Path) -> Result<(), StorageError> {
         self.check_poison()?;
         self.engine.checkpoint(to)

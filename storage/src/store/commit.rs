@@ -31,7 +31,7 @@ impl Store {
         result
     }
 
-    /// Like [`Store::commit`], for bulk writes from a thread that may block. If too many memtables are
+    /// Like [`Store::commit`], but for bulk writes from a thread that may block. If too many memtables are
     /// waiting to be flushed, it first waits for those flushes, so that the bulk write does not make the
     /// engine stall other threads' commits. Only one thread at a time should call it.
     pub fn commit_with_backpressure(&self, batch: &mut Batch) -> Result<(), StorageError> {
@@ -65,8 +65,8 @@ impl Store {
     }
 
     /// Called when a full disk has rejected `batch`. Keeps in memory the rows of the batch that belong to
-    /// this node's *own cells*: the counter and sibling cells that only this node writes. These rows are the
-    /// first rows to be written once space is available.
+    /// this node's *own cells*: the counter and sibling cells that only this node writes. The store writes
+    /// these rows before any others once space is available.
     ///
     /// Other replicas may have stored such a row. This node derives a cell's next row from its local state,
     /// so if the rejected row were discarded, the next row would undo that write on the other replicas. A
@@ -185,10 +185,11 @@ impl Store {
                 transitions.extend(transition.map(|transition| (key.slot(), key.db, transition)));
             }
         }
-        // This memory fence prevents two races. If a concurrent read-modify-write has read its key without
-        // seeing these rows, the caller detects that when it later calls `may_have_newer_rmw` (see
-        // `TimestampBounds::begin_rmw`). And if a thread starts to poll the change log (the list of recently
-        // changed keys) now, either the rows are logged below, or that thread's reads see them.
+        // This memory fence gives two guarantees. First, if a concurrent read-modify-write has read its key
+        // without seeing these rows, the caller of this commit detects that when it later calls
+        // `may_have_newer_rmw` (see `TimestampBounds::begin_rmw`). Second, if another thread starts to poll
+        // the change log (the list of recently changed keys) at this moment, either the code below adds the
+        // rows to the log, or that thread's reads see the rows.
         fence(Ordering::SeqCst);
         let (_, chunks) = batch.staged(cache::PREFETCH_KEYS_MAX);
         self.changes.add(chunks.flatten().filter_map(|staged| {
@@ -208,7 +209,7 @@ struct ParsedRow<'a> {
     is_in_parts: bool,
 }
 
-/// Decodes `staged`. The result is always `Some`, because the bytes come from the batch's own encoder.
+/// Decodes `staged_row`. The result is always `Some`, because the bytes come from the batch's own encoder.
 fn parse<'a>(staged: &StagedRow<'a>) -> Option<ParsedRow<'a>> {
     let (decoded_key, value) = (decode_row_key(staged.key).ok()?, decode_row_value(staged.value).ok()?);
     let key = KeyRef::at(decoded_key.db, decoded_key.key, u64::from(decoded_key.prefix) << 32);

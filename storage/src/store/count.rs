@@ -42,11 +42,11 @@ impl Store {
 
     /// Scans about `keys_max` keys to recount slots that are uncounted, or inexact at `now`. Returns whether
     /// more slots remain to be recounted. Once every key has been scanned, the row cache's Bloom filter can
-    /// identify absent keys. May block. Call it after startup until nothing remains, and periodically
-    /// afterwards.
+    /// identify absent keys. May block. After startup, call it until it returns `false`, and from then on
+    /// call it periodically.
     ///
     /// If the store has more keys than the filter can hold (one per 16 bytes of row cache), uncounted slots
-    /// are counted only [on demand](Store::count_keys), which may scan all data.
+    /// are counted only when [`Store::count_keys`] needs them. That call may then scan all data.
     ///
     /// # Errors
     /// [`StorageError::Failed`] or [`StorageError::Corrupt`] from the engine; the next call retries.
@@ -95,9 +95,9 @@ impl Store {
             && self.keys_in_filter.load(Ordering::Relaxed) < self.cache.filter_keys_max()
     }
 
-    /// Recounts `slots` in order until about `keys_max` keys were scanned. Before it can apply the result, it
-    /// must wait for the commits in flight, which requires the hashing lock of the Merkle trees. If that lock
-    /// is taken and `blocking` is not set, the result is discarded.
+    /// Recounts `slots` in order until about `keys_max` keys have been scanned. The result can be applied
+    /// only after the commits in flight have finished, and waiting for them requires the hashing lock of the
+    /// Merkle trees. If another thread holds that lock and `wait_for_lock` is false, the result is discarded.
     fn recount(
         &self,
         slots: &SlotSet,
@@ -140,8 +140,8 @@ impl Store {
         Ok(())
     }
 
-    /// Scans the consecutive slots `run` until `progress.keys_left` keys were scanned, and then to the end of
-    /// the current slot.
+    /// Scans the consecutive slots `run` until `progress.keys_max` keys have been scanned, and then continues
+    /// to the end of the current slot.
     fn scan_run(
         &self,
         run: SlotRun,
@@ -175,7 +175,7 @@ impl Store {
 struct RecountProgress {
     now: UnixMillis,
     is_filling_filter: bool,
-    /// The number of keys that the scan may visit. It is not decremented, but compared with `scanned`.
+    /// Once `keys_scanned` has reached this limit, the scan stops at the end of the current slot.
     keys_left: usize,
     scanned: usize,
     /// The slot of the last key scanned.

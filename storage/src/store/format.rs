@@ -1,4 +1,4 @@
-//! The on-disk format version, and the check that this program can open a directory.
+//! The on-disk format version, and the check that a data directory has the supported format.
 
 use crate::batch::Batch;
 use crate::engine::Engine;
@@ -7,7 +7,7 @@ use crate::family::Family;
 use crate::tree::MerkleTrees;
 
 /// The on-disk format this program reads and writes.
-pub const FORMAT: u32 = 5;
+pub const FORMAT: u32 = 6;
 
 const META_FORMAT: &str = "storage.format";
 
@@ -38,7 +38,7 @@ mod tests {
     use crate::store::Store;
 
     #[test]
-    fn an_unknown_format_is_rejected_with_an_error_that_names_its_number() {
+    fn an_unknown_format_is_rejected_with_an_error_that_includes_the_format_version() {
         let disk = MemoryDisk::new();
         let engine = MemoryEngine::new(disk.clone(), FlushVersions::default());
         let mut batch = Batch::default();

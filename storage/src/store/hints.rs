@@ -19,18 +19,18 @@ use crate::slots::SlotSet;
 use crate::version::{Hlc, Version};
 
 /// The row cache hashes keys into *groups*, and rows may be deleted only while no commit to their key's group
-/// is in flight. [`Store::delete_fallback_rows`] checks at most this many times whether the group is free of
-/// commits, and then gives up.
+/// is in flight. [`Store::delete_fallback_rows`] gives up if it still finds a commit in flight after this
+/// many checks.
 pub(super) const HANDOFF_ATTEMPTS_MAX: usize = 10_000;
 /// Like [`HANDOFF_ATTEMPTS_MAX`], for tombstone GC and the expiry sweeper. It is lower because they can retry
 /// the key in their next pass.
 pub(super) const PASS_ATTEMPTS_MAX: usize = 200;
 
 impl Store {
-    /// Adds a hint to `batch`: node `target` missed the row of `key` with version `missed`. If hints have
-    /// reached their size limit, or the store has [stopped storing hints](Store::close_hints) for `target`,
-    /// the hint is counted as dropped and the key's slot is marked for repair instead. Returns whether the
-    /// hint was added. Does not read from the engine.
+    /// Adds a hint to `batch`: node `target` missed the row of `key` with version `missed_version`. If the
+    /// stored hints have reached their size limit, or the store has [stopped storing
+    /// hints](Store::set_closed_to_hints) for `target`, the hint is counted as dropped and the key's slot is
+    /// marked for repair instead. Returns whether the hint was added. Does not read from the engine.
     pub fn hint(&self, batch: &mut Batch, target: u64, key: KeyRef<'_>, missed: Version) -> bool {
         self.hints.stage(batch, target, key, missed)
     }
@@ -46,9 +46,9 @@ impl Store {
         hints::page(self.engine.as_ref(), target, after, limit)
     }
 
-    /// Removes the hints in `replayed`, whose keys have been delivered to `target`. A hint stays if another
-    /// missed write has updated it since it was listed. Returns the number of hints removed. May block on
-    /// disk I/O.
+    /// Removes `delivered_hints` after the records of their keys have been delivered to `target`. A hint
+    /// stays if another missed write has updated it since it was listed. Returns the number of hints removed.
+    /// May block on disk I/O.
     pub fn drop_hints(&self, target: u64, replayed: &[Hint]) -> Result<usize, StorageError> {
         self.check_poison()?;
         let removal = self.hints.begin_removal();
@@ -76,7 +76,7 @@ impl Store {
     }
 
     /// Examines the next `limit` hints of a pass over all hints. Removes the hints whose missed row is older
-    /// than `before` or whose target no longer owns any slot, and marks their slots for repair in the same
+    /// than `cutoff` or whose target no longer owns any slot, and marks their slots for repair in the same
     /// batch. Returns `None` when the pass is complete; begin the next pass with [`HintExpiryPass::default`].
     pub fn expire_hints(
         &self,
@@ -112,8 +112,8 @@ impl Store {
         Ok((!is_last).then_some(pass))
     }
 
-    /// Stops (if `is_closed`) or resumes storing hints for `target`. A target is *closed* once it has been
-    /// down for longer than the maximum age of a hint.
+    /// Stops storing hints for `target` if `is_closed` is true, and resumes otherwise. The caller *closes* a
+    /// target once that node has been down for longer than the maximum age of a hint.
     pub fn close_hints(&self, target: u64, is_closed: bool) {
         self.hints.set_closed(target, is_closed);
     }
@@ -157,10 +157,10 @@ impl Store {
         Ok(())
     }
 
-    /// Removes the repair marks that [`Store::marked_slots`] returned, after anti-entropy has covered their
-    /// slots. If a commit has completed in the meantime and marked a slot again, that mark stays. An
-    /// incomplete slot whose mark is removed becomes complete and can be read again, because anti-entropy has
-    /// restored its lost rows.
+    /// Removes the repair marks that [`Store::repair_marks`] returned, after anti-entropy has covered their
+    /// slots. If a commit has completed in the meantime and marked a slot again, that mark stays. If a slot
+    /// was [incomplete](Store::mark_incomplete), removing its mark makes it readable again, because
+    /// anti-entropy has restored its lost rows.
     pub fn clear_marks(&self, marks: &[(Slot, Hlc)]) -> Result<(), StorageError> {
         self.check_poison()?;
         let removal = self.hints.begin_removal();
@@ -213,10 +213,9 @@ impl Store {
         Ok(removed == Some(true))
     }
 
-    /// Removes rows of `key` in two steps: `find`, which may be slow, adds the deletions to a batch, and
-    /// `write` writes that batch. Returns whether any rows were removed. Returns `None`, and does nothing, if
-    /// the key has a hint, or if it has checked `attempts` times and always found a commit to the key's group
-    /// in the row cache in flight.
+    /// Removes rows of `key` in two steps: `add_deletions`, which may be slow, fills a batch, and `write`
+    /// writes that batch. Returns whether any rows were removed. Returns `None`, and does nothing, if the key
+    /// has a hint, or if a commit to the key's cache group is still in flight after `attempts_max` checks.
     pub(super) fn remove_rows(
         &self,
         key: KeyRef<'_>,
@@ -243,9 +242,9 @@ impl Store {
         result
     }
 
-    /// Spins, at most `attempts` times, until no commit to the cache group of the key with `hash` is in
-    /// flight, and then registers a deletion or sweep of that key with the row cache. Returns whether that
-    /// succeeded.
+    /// Registers a deletion or sweep of the key with `hash` in the row cache. This is possible only while no
+    /// commit to the key's cache group is in flight, so it is tried up to `attempts_max` times in a spin
+    /// loop. Returns whether the registration succeeded.
     pub(super) fn begin_exclusive(&self, hash: u64, attempts: usize) -> bool {
         (0..attempts).any(|_| {
             let has_begun = self.cache.begin_exclusive(hash);

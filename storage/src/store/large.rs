@@ -1,4 +1,4 @@
-//! Large collections, which have so many elements that an ordinary read does not wait for them to load. This
+//! A *large* collection has so many elements that most reads do not wait for it to be loaded from disk. This
 //! module loads such a collection into the row cache, and lets anti-entropy compare and read a collection
 //! that is not loaded.
 
@@ -53,8 +53,8 @@ impl Store {
         load_guard: &MutexGuard<'_, ()>,
     ) -> Result<bool, StorageError> {
         let oversized_base = self.large_keys.lock().get(&key.hash64()).copied().flatten();
-        // The collection did not fit when its register had the version `oversized_base`. Try again only if
-        // that version has changed: the key was then deleted or replaced, and the new collection may be
+        // The collection did not fit when its register had the version `base_when_too_large`. Try again only
+        // if that version has changed: the key was then deleted or replaced, and the new collection may be
         // smaller.
         if oversized_base.is_some() && oversized_base == Some(self.open_large(key)?.base()) {
             return Ok(false);
@@ -102,7 +102,7 @@ impl Store {
     }
 
     /// Remembers that `key` is a large collection. If the collection did not fit in the row cache,
-    /// `oversized_base` is the version of its register at that time.
+    /// `base_when_too_large` is the version of its register at that time.
     pub(super) fn record_large_key(&self, key: KeyRef<'_>, oversized_base: Option<Version>) {
         let mut large_keys = self.large_keys.lock();
         if large_keys.len() >= LARGE_KEYS_MAX {
@@ -145,9 +145,9 @@ impl Store {
         Ok(bucket_digests.finish())
     }
 
-    /// The elements of `key` in the buckets that `diff` lists, from ID `from` on, as one page that takes up
-    /// to about `bytes_max` bytes of memory. A page contains at least one element, even if that element
-    /// exceeds the limit. If the key is a string that is stored as elements (*chunks*), all of them are
+    /// The elements of `key` in the buckets that `diff` lists, starting at `first_id`, as one page that takes
+    /// up to about `bytes_max` bytes of memory. A page contains at least one element, even if that element
+    /// exceeds the limit. If the key is a string that is stored as elements (*chunks*), all of its chunks are
     /// returned on one page. May block on disk I/O.
     pub fn elements_page(
         &self,

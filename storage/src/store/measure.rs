@@ -21,18 +21,18 @@ const KEY_OVERHEAD_BYTES: usize = 8;
 pub struct MeasureRequest {
     /// The position prefix (the top 32 bits of a ring position) at which the page begins.
     pub from: u64,
-    /// Once this many keys were scanned, including deleted and expired ones, the page ends before the next
-    /// key that has a different prefix.
+    /// Once this many keys have been scanned, including deleted and expired ones, the page ends before the
+    /// next key that has a different prefix.
     pub keys: usize,
     /// Keys that have expired at this time are not counted.
     pub now: UnixMillis,
     /// The slots whose total size is reported in [`MeasuredPage::selected_bytes`].
     pub selected: SlotSet,
-    /// Whether to scan only the `selected` slots, and return their keys as eviction candidates.
+    /// Whether to scan only `selected_slots`, and return their keys as eviction candidates.
     pub with_samples: bool,
 }
 
-/// The size of a page's keys and values, before compression.
+/// The result of measuring one page of keys. Sizes cover keys and values, before compression.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MeasuredPage {
     pub bytes: u64,
@@ -63,8 +63,8 @@ pub struct EvictionSample {
 
 impl Store {
     /// Measures a page of live keys. Also removes the elements of any deleted collection that it finds.
-    /// Otherwise they would occupy the disk until tombstone GC runs, much later, because compaction does not
-    /// drop them. May block; calls must not overlap.
+    /// Compaction does not drop such elements, so they would otherwise occupy the disk until tombstone GC
+    /// runs, which is much later. May block; calls must not overlap.
     pub fn measure(&self, request: &MeasureRequest) -> Result<MeasuredPage, StorageError> {
         let (mut page, mut keys_left) = (MeasuredPage::default(), request.keys);
         let runs = if request.with_samples { request.selected.runs() } else { SlotSet::all().runs() };
@@ -79,8 +79,8 @@ impl Store {
         Ok(page)
     }
 
-    /// Scans about `keys_max` keys of the range `run`, and adds the sizes of the live ones to `page`. Returns
-    /// the number of keys scanned.
+    /// Scans about `keys_max` keys of `range`, and adds the sizes of the live ones to `page`. Returns the
+    /// number of keys scanned.
     fn measure_run(
         &self,
         request: &MeasureRequest,

@@ -19,7 +19,7 @@ const META_USER_PREFIX: &str = "user.";
 /// The end of the range of the callers' record names: it sorts after all names with [`META_USER_PREFIX`].
 const META_USER_END: &str = "user/";
 
-/// The name of the record that is written to probe for free space.
+/// The name of a dummy record that is written to test whether a full disk accepts writes again.
 const PROBE_NAME: &str = "room";
 
 /// When a timestamp exceeds the clock mark, the mark is set this far ahead of that timestamp. Because of this
@@ -94,8 +94,8 @@ impl Store {
         self.engine.write(batch.encoded(), false).map_err(|error| self.handle_write_error(&error))
     }
 
-    /// Resumes writes once space is available, and writes the pending metadata records. An error means that
-    /// the engine still cannot write.
+    /// Resumes writes once disk space is available, and writes the rows and metadata records that were kept
+    /// in memory while the disk was full. An error means that the engine still cannot write.
     pub(super) fn resume_writes(&self) -> Result<(), StorageError> {
         self.engine.make_writable()?;
         self.write_rejected_rows()?;
@@ -119,14 +119,14 @@ impl Store {
     }
 
     /// The clock mark: a persisted upper bound on all row timestamps, less than half a second ahead of the
-    /// newest one. A node that assigns only later timestamps never repeats a version, regardless of its wall
-    /// clock.
+    /// newest one. A node that assigns only timestamps above the mark never repeats a version, regardless of
+    /// its wall clock.
     pub fn clock_mark(&self) -> Hlc {
         Hlc(self.clock_mark.load(Ordering::Acquire))
     }
 
-    /// How long a process that has opened this store at `now` must wait before it contacts its peers: at most
-    /// 400 ms.
+    /// How long a process that has opened this store at `now` must wait before it contacts its peers. The
+    /// delay is at most 400 ms.
     ///
     /// The process's hybrid logical clock resumes from the [clock mark](Store::clock_mark), which may still
     /// be in the future. Without the wait, peers would advance their own clocks to these future timestamps.
@@ -137,7 +137,7 @@ impl Store {
     }
 
     /// If the clock mark is behind `hlc`, moves it ahead of `hlc`. The mark enters the write-ahead log before
-    /// the rows that are written afterwards, so if such a row survives a crash, so does the mark.
+    /// the rows that are written afterwards, so a crash cannot preserve such a row but lose the mark.
     pub(super) fn raise_clock_mark(&self, hlc: Hlc) -> Result<(), StorageError> {
         let _exclusive = self.meta_lock.lock();
         if hlc <= self.clock_mark() {

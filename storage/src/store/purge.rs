@@ -74,9 +74,9 @@ impl Store {
         let watermark = self.gc_watermarks.for_slot(key.slot());
         let visible = record.apply_gc_watermark(watermark.hidden);
         // For a dead key, `visible` is a *purge marker*: an empty record that counts as expired. Return the
-        // marker until all replicas hide the key. It makes an increment write a new register row as the base
-        // of its counter cell. Without that row, a replica that still sees the key's tombstone would discard
-        // the counter cell.
+        // marker until all replicas hide the key. An increment that reads the marker writes a new register
+        // row as the base of its counter cell. Without that row, a replica that still sees the key's
+        // tombstone would discard the counter cell.
         if visible.is_purge_marker() && record.is_dead_at(watermark.counted) {
             Record::ABSENT
         } else {
@@ -118,8 +118,9 @@ impl Store {
         Ok(step)
     }
 
-    /// Runs tombstone GC on `slots` in order, each from the prefix that is paired with it, until about
-    /// `keys_max` keys were scanned. Returns one result per slot reached. May block; calls must not overlap.
+    /// Runs tombstone GC on `slots` in order, until about `keys_max` keys have been scanned. Each slot is
+    /// paired with the prefix at which to start. Returns one result for each slot that was processed. May
+    /// block; calls must not overlap.
     ///
     /// # Errors
     /// The same as [`Store::purge`], if the first slot fails. If a later slot fails, the results of the
@@ -221,7 +222,7 @@ impl Store {
     }
 }
 
-/// The rows of a key that tombstone GC can remove.
+/// A summary of the rows of one key that tombstone GC can remove.
 #[derive(Clone, Copy, Debug, Default)]
 struct Purgeable {
     /// Whether the whole key is dead.
@@ -231,8 +232,8 @@ struct Purgeable {
     rows: usize,
 }
 
-/// Whether the key of `record` has rows for tombstone GC to remove. `sibling_cells` and `elements` are the
-/// numbers of such cells on disk, including superseded ones that `record` omits.
+/// Whether the key of `record` has rows for tombstone GC to remove. `sibling_cell_count` and `element_count`
+/// are the numbers of such cells on disk, including superseded ones that `record` omits.
 fn has_purgeable(record: &Record, (sibling_cells, elements): (usize, usize), watermark: Hlc) -> bool {
     let base = record.base();
     let retained = record.elements().map_or(0, |elements| elements.rows().count());
@@ -250,8 +251,9 @@ fn has_purgeable(record: &Record, (sibling_cells, elements): (usize, usize), wat
 /// is based on an older register, a sibling cell that the key's other cells have made redundant, and an
 /// element that is deleted, trimmed or older than the register.
 ///
-/// It is safe to remove a counter or sibling cell even though its actor may write it again: that next row
-/// gets a version above any GC watermark, and is derived from the cells that superseded this one.
+/// It is safe to remove a counter or sibling cell even though its actor may write to that cell again. The new
+/// row then gets a version above any GC watermark, and is derived from the cells that superseded the removed
+/// cell.
 fn is_obsolete(row: &Row<'_>, record: &Record) -> bool {
     match (row.cell, row.body) {
         (Cell::Counter { .. }, Body::Counter { base, .. }) => base < record.base(),

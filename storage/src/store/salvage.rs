@@ -1,5 +1,5 @@
-//! The store's part of salvage, and the tracking of incomplete slots. Reads and key counts of an incomplete
-//! slot fail until anti-entropy has restored its rows.
+//! The store's part of salvage, and the tracking of *incomplete* slots, which may have lost rows. Reads and
+//! key counts of an incomplete slot fail until anti-entropy has restored its rows.
 
 use super::Store;
 use crate::batch::Batch;
@@ -34,7 +34,7 @@ impl Store {
     /// data. Reads and writes continue, except for a final pause that takes about as long as opening the
     /// store. Returns the slots that lost rows. Blocks the calling thread.
     ///
-    /// If other replicas have the data (`has_replicas`), reads of those slots then fail, as after
+    /// If other replicas have the data (`has_other_replicas`), reads of those slots then fail, as after
     /// [`Store::mark_incomplete`]. Otherwise the loss is permanent, and older versions of the lost rows may
     /// reappear.
     ///
@@ -59,23 +59,23 @@ impl Store {
     }
 
     /// Durably declares `slots` incomplete: they may lack rows, so their reads fail until anti-entropy has
-    /// restored them from the other replicas. The slots are [marked for repair](Store::marked_slots), and
-    /// become complete when the marks are [cleared](Store::clear_marks).
+    /// restored them from the other replicas. The slots are [marked for repair](Store::repair_marks), and
+    /// become complete when the marks are [cleared](Store::clear_repair_marks).
     pub fn mark_incomplete(&self, slots: &SlotSet) -> Result<(), StorageError> {
         self.write_incomplete(slots, slots, |batch| self.write_meta(batch))?;
         self.sync()
     }
 
-    /// Calls `write` to persist that `slots` are incomplete, and that the Merkle trees of the slots in
-    /// `stale` must be rehashed.
+    /// Calls `write` to persist that `slots` are incomplete, and that the Merkle trees of `stale_slots` must
+    /// be rehashed.
     fn write_incomplete(
         &self,
         slots: &SlotSet,
         stale: &SlotSet,
         write: impl FnOnce(&mut Batch) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        // Keep `clear_marks` from running concurrently. A concurrent call would work from a list of repair
-        // marks that predates this change, and could wrongly declare these slots complete.
+        // Keep `clear_repair_marks` from running concurrently. A concurrent call would work from a list of
+        // repair marks that predates this change, and could wrongly declare these slots complete.
         let _removal = self.hints.begin_removal();
         let current = self.incomplete.all();
         let mut incomplete = SlotSet::clone(&current);
@@ -98,9 +98,9 @@ impl Store {
         })
     }
 
-    /// The local record of `key`, even if its slot is incomplete. For repair, which restores the missing
-    /// rows. May block on disk I/O. Like [`Store::read_unless_large`], returns `None` for a large collection
-    /// that would have to be loaded from disk.
+    /// The local record of `key`, even if its slot is incomplete. Repair uses this method while it restores
+    /// the missing rows. May block on disk I/O. Like [`Store::read_unless_large`], returns `None` for a large
+    /// collection that would have to be loaded from disk.
     pub fn read_for_repair(&self, key: KeyRef<'_>) -> Result<Option<Record>, StorageError> {
         if self.is_complete(key.slot()) {
             return self.read_unless_large(key, true);

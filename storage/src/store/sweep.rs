@@ -4,24 +4,24 @@
 //! index touches only rows that are *due*: their expiry time has passed. Each entry is deleted in the batch
 //! that handles it. What else the batch does depends on the entry's row:
 //!
-//! - The row is the newest of its cell: a tombstone with the same version and expiry overwrites it, under the
-//!   same row key. Each replica does this independently and produces the same bytes.
-//! - The row holds siblings: the expired ones lose their values, and the row is otherwise unchanged. The row
-//!   gets a new index entry for the sibling that expires next.
-//! - The row is superseded or no longer exists: nothing else to do.
-//! - The row is already swept: nothing else to do. This can happen if another replica has sent its swept copy
-//!   of the row.
+//! - If the row is the newest of its cell, a tombstone with the same version and expiry overwrites it, under
+//!   the same row key. Each replica does this independently and produces the same bytes.
+//! - If the row holds siblings, the expired ones lose their values, and the row is otherwise unchanged. The
+//!   row gets a new index entry for the sibling that expires next.
+//! - If the row is superseded or no longer exists, the batch does nothing else.
+//! - If the row is already swept, the batch does nothing else. This can happen if another replica has sent
+//!   its swept copy of the row.
 //!
 //! An expired collection is not swept, because another replica may have extended its expiry. Its entry stays,
-//! and the key is reported in [`SweepStep::expired`]. The caller then asks the key's primary to delete it,
-//! and that deletion supersedes the row that holds the collection's expiry. An expired string is reported in
-//! the same way if some of its data is stored as elements, which is the case for a HyperLogLog and for a
-//! string that was modified in place.
+//! and the key is reported in [`SweepStep::expired`]. The caller then asks the key's primary to delete the
+//! key, and that deletion supersedes the row that holds the collection's expiry. An expired string is
+//! reported in the same way if some of its data is stored as elements, which is the case for a HyperLogLog
+//! and for a string that was modified in place.
 //!
-//! A batch that writes an expiring value also writes its entry. So in whatever order commits and sweeps
-//! happen, every such value in the engine has an entry and will be swept. Readers cannot distinguish the
-//! tombstone from the expired value, and neither can digests, which cover only versions. Sweeps need not be
-//! durable: if a crash undoes a sweep, the index entry is restored too, and the sweep is repeated.
+//! A batch that writes an expiring value also writes the value's index entry. So in whatever order commits
+//! and sweeps happen, every such value in the engine has an entry and will be swept. A sweep changes neither
+//! the result of a read nor the key's digest, which does not cover values. Sweeps need not be durable: if a
+//! crash undoes a sweep, the index entry is restored too, and the sweep is repeated.
 
 use std::collections::BTreeSet;
 
@@ -116,8 +116,8 @@ impl Store {
         swept.map(|_| step)
     }
 
-    /// `collections` are the due index entries of collections. Returns the database and name of each
-    /// collection that still exists with that expiry, and deletes the remaining entries from the index.
+    /// Processes the due index entries of collections. Returns the database and name of each collection that
+    /// still exists and still has the expiry of its entry. Deletes the remaining entries from the index.
     fn filter_existing(&self, collections: Vec<DueEntry>) -> Result<Vec<(u8, Vec<u8>)>, StorageError> {
         let (mut expired, mut batch) = (Vec::new(), Batch::default());
         for entry in collections {
@@ -174,8 +174,8 @@ impl Store {
         true
     }
 
-    /// Sweeps the rows of the `acquired` entries. Returns one result per entry, which is `None` if there was
-    /// nothing to sweep.
+    /// Sweeps the rows of `entries`, which [`Store::begin_sweeping`] must have registered. Returns one result
+    /// per entry, which is `None` if there was nothing to sweep.
     fn sweep_acquired(
         &self,
         acquired: &[&DueEntry],
@@ -248,7 +248,7 @@ impl Store {
                 after: EffectiveExpiry::ABSENT,
             });
             swept = freed.map(|freed| SweptRow { freed, transition, has_elements });
-            // A long string is stored in separate parts after its row. Continue to them, to delete them too.
+            // A long string is stored in separate parts after its row. Continue the walk to delete them too.
             Ok(if value.parts_bytes > 0 { Advance::NextCell } else { Advance::Stop })
         })?;
         Ok(swept)

@@ -31,7 +31,7 @@ fn commit(store: &Store, rows: &[Row<'_>]) -> Result<(), StorageError> {
 }
 
 #[test]
-fn failed_write_poisons_the_store() {
+fn a_failed_write_poisons_the_store() {
     let disk = MemoryDisk::new();
     let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
     disk.fail_writes(true);
@@ -45,7 +45,7 @@ fn failed_write_poisons_the_store() {
 }
 
 #[test]
-fn failed_sync_poisons_the_store() {
+fn a_failed_sync_poisons_the_store() {
     let disk = MemoryDisk::new();
     let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
     disk.fail_syncs(true);
@@ -55,7 +55,7 @@ fn failed_sync_poisons_the_store() {
 }
 
 #[test]
-fn failed_fsync_of_a_commit_poisons_the_store() {
+fn a_failed_fsync_of_a_commit_poisons_the_store() {
     let disk = MemoryDisk::new();
     let options = StoreOptions { fsync: FsyncPolicy::Always, ..StoreOptions::new("") };
     let store = Store::open_memory(&disk, &options).unwrap();
@@ -67,7 +67,7 @@ fn failed_fsync_of_a_commit_poisons_the_store() {
 /// A regression test for a bug that the simulation found (seed 2489, three nodes). A node's *own cells* are
 /// the counter and sibling cells that only it writes.
 #[test]
-fn a_node_may_not_write_its_own_cells_until_a_row_rejected_by_a_full_disk_is_stored() {
+fn a_node_cannot_write_its_own_cells_while_a_row_that_a_full_disk_rejected_awaits_a_retry() {
     let disk = MemoryDisk::new();
     let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
     let body = Body::Counter { base: Version::ZERO, sum: 5 };
@@ -119,8 +119,8 @@ fn a_full_disk_rejects_writes_until_space_is_free() {
     assert_eq!(store.read(KeyRef::new(0, b"a")).unwrap().base().hlc, Hlc(3));
     assert_eq!(store.meta_get("start").unwrap().as_deref(), Some(&b"2"[..]));
     // The rejected counter row of this node's actor (timestamp 2) was written later. Other replicas may have
-    // it, so the node must not derive the cell's next row from an older one. The other actor's row (timestamp
-    // 3) was reported as not stored, and was never written.
+    // that row, so the node must not derive the cell's next row from an older one. The other actor's row
+    // (timestamp 3) was reported as not stored, and was never written.
     assert_eq!(store.read(KeyRef::new(0, b"c")).unwrap().newest_version().hlc, Hlc(2));
 }
 
@@ -227,7 +227,7 @@ fn the_clock_mark_covers_timestamps_of_rows_stored_on_other_nodes() {
 }
 
 #[test]
-fn clock_mark_is_never_behind_a_stored_row() {
+fn the_clock_mark_is_never_behind_a_stored_row() {
     let disk = MemoryDisk::new();
     let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
     assert_eq!(store.clock_mark(), Hlc::ZERO);
@@ -273,7 +273,7 @@ fn flush_versions_are_durable_and_never_decrease() {
 }
 
 #[test]
-fn repair_rows_with_a_long_key_are_committed_in_bounded_batches() {
+fn many_rows_of_a_key_with_a_long_name_are_split_into_batches_of_bounded_size() {
     let store = Store::open_memory(&MemoryDisk::new(), &StoreOptions::new("")).unwrap();
     let name = vec![b'k'; 1 << 20];
     let key = KeyRef::new(0, &name);

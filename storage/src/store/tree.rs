@@ -43,7 +43,7 @@ struct HashedSegments {
 
 impl Store {
     /// The Merkle digest of each of `ranges`, after rehashing their dirty segments. May block on disk I/O.
-    /// It must scan the keys of the dirty segments, and the keys of any leaf that lies only partly in a
+    /// The call scans the keys of the dirty segments, and the keys of any leaf that lies only partly in a
     /// range.
     pub fn range_digests(&self, ranges: &[PrefixRange]) -> Result<Vec<RangeDigest>, StorageError> {
         let _salvage_guard = self.salvage_lock.read();
@@ -81,10 +81,10 @@ impl Store {
         hashing::records(self.engine.as_ref(), &self.visibility(), range, hashes, bytes_max)
     }
 
-    /// Rehashes about `segments` dirty segments. It always finishes a slot that it has begun, and the next
-    /// call continues with the following slot on the ring. Returns the number of segments that are still
-    /// dirty. May block on disk I/O. For tests, benchmarks and maintenance: a node otherwise hashes [on
-    /// demand](Store::range_digests).
+    /// Rehashes about `segments_max` dirty segments. It always finishes a slot that it has begun, and the
+    /// next call continues with the following slot on the ring. Returns the number of segments that are still
+    /// dirty. May block on disk I/O. This method is meant for tests, benchmarks and maintenance. Normally, a
+    /// node hashes only when [`Store::range_digests`] is called.
     pub fn refresh_tree(&self, segments: usize) -> Result<usize, StorageError> {
         let mut remaining = segments;
         while remaining > 0 {
@@ -126,8 +126,8 @@ impl Store {
         dirty.into_iter().collect()
     }
 
-    /// The dirty segments of `slot` among `requested`. Returns all segments of a stale slot, because a slot
-    /// remains stale until all of it is rehashed at once.
+    /// The dirty segments of `slot` among those in `requested_mask`. Returns all segments of a stale slot,
+    /// because a slot remains stale until all of it is rehashed at once.
     fn dirty_in(&self, slot: Slot, stale: &SlotSet, requested: SegmentMask) -> SegmentMask {
         if stale.contains(slot) { SegmentMask::MAX } else { self.tree.marks.dirty_mask(slot) & requested }
     }
@@ -155,8 +155,9 @@ impl Store {
         self.tree.root(slot).digest.keys * u64::from(mask.count_ones()) / u64::from(SEGMENTS_PER_SLOT)
     }
 
-    /// The dirty segments of the next slots around the ring. Adds one slot at a time, until the step has
-    /// `segments_max` segments or about [`STEP_KEYS_MAX`] keys.
+    /// Selects the dirty segments for the next step, continuing around the ring from where the previous step
+    /// ended. Adds one slot at a time, until the step has `segments_max` segments or about [`STEP_KEYS_MAX`]
+    /// keys.
     fn next_step(&self, segments_max: usize) -> Vec<(Slot, SegmentMask)> {
         let start = self.tree.next_slot.load(Ordering::Relaxed);
         let stale = self.tree.stale.lock();
@@ -213,7 +214,7 @@ impl Store {
     }
 
     /// Writes the digests and deletes the dirty marks. Returns `false`, and writes nothing, if a flush
-    /// version or GC watermark has advanced.
+    /// version or GC watermark has advanced since hashing began.
     fn store_digests(
         &self,
         segments: &[(Slot, SegmentMask)],

@@ -105,9 +105,9 @@ pub(crate) fn records(
     Ok(RecordPage { entries, next })
 }
 
-/// Visits each `wanted` key of `range` until `visit` returns `false`. `visit` receives the key, its record,
-/// the number of keys scanned so far, and whether the key is a large collection. Returns the prefix at which
-/// to continue, if the scan stopped early.
+/// Visits each key of `range` that satisfies `is_wanted`, until `visit` returns `false`. `visit` receives the
+/// key, its record, the number of keys scanned so far, and whether the key is a large collection. Returns the
+/// prefix at which to continue, if the scan stopped early.
 fn for_each_key(
     engine: &dyn Engine,
     range: PrefixRange,

@@ -1,7 +1,7 @@
 //! The leaves of one slot's Merkle tree, and their encoding.
 //!
 //! ```text
-//! root     0 | slot u16 BE  =  depth u8 | keys varint | sum u64 LE | bytes of the leaves varint
+//! root     0 | slot u16 BE  =  depth u8 | keys varint | sum u64 LE | size of the leaves varint
 //! leaves   1 | slot u16 BE  =  2^depth × { keys varint | [sum u64 LE, if there are keys] }      unless depth is 0
 //! ```
 //! These entries are stored in the column family `tree`. In each line, the key is to the left of `=` and the
@@ -16,10 +16,10 @@ use crate::key::Slot;
 use crate::tree::RangeDigest;
 use crate::tree::marks::{SEGMENTS_PER_SLOT, SegmentMask};
 
-/// Average number of keys per leaf above which a slot's tree gets deeper.
+/// If a slot's leaves average more keys than this, its tree gets deeper.
 const LEAF_KEYS_MAX: u64 = 64;
-/// Average number of keys per leaf below which the tree gets shallower. It is well below `LEAF_KEYS_MAX`, so
-/// that the depth does not keep changing back and forth.
+/// If the leaves average fewer keys than this, the tree gets shallower. This limit is well below
+/// `LEAF_KEYS_MAX`, so that the depth does not keep changing back and forth.
 const LEAF_KEYS_MIN: u64 = LEAF_KEYS_MAX / 4;
 /// The maximum depth of a tree. A slot has 2^18 prefixes, and a leaf covers at least one.
 pub(crate) const DEPTH_MAX: u8 = 18;

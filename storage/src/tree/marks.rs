@@ -10,13 +10,13 @@
 //! the mark has been written. So if a commit skips a mark because the bit is set, its rows come after that
 //! mark in the write-ahead log, and no crash can preserve the rows but lose the mark.
 //!
-//! Rehashing must not delete the mark of a row that it has not seen. Commits therefore belong to numbered
+//! Rehashing must not delete the mark for a row that it has not hashed. Commits therefore belong to numbered
 //! *generations*. At most two generations are active at a time, so their state is kept in pairs: one entry
-//! for the even number and one for the odd number. [`DirtyMarks::take`] starts a new generation, whose bitmap
-//! omits the segments to be rehashed, and waits for the commits of the previous generation. The rows of those
-//! commits are then readable, and later commits mark those segments again under the new generation number.
-//! The batch that stores the new digests deletes the marks that the ended generation and earlier ones wrote
-//! for those segments.
+//! for the even number and one for the odd number. [`DirtyMarks::advance_generation`] starts a new
+//! generation, whose bitmap omits the segments to be rehashed, and waits for the commits of the previous
+//! generation. The rows of those commits are then readable, and later commits mark those segments again under
+//! the new generation number. The batch that stores the new digests also deletes the marks of those segments,
+//! but only the marks from the ended generation or an earlier one.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -60,7 +60,7 @@ pub(crate) struct DirtyMarks {
     /// The dirty segments as seen by the commits of the even-numbered generation, and of the odd-numbered
     /// one.
     marked: [Bitmap; 2],
-    /// Whether a thread is waiting on `drained` for the commits of an ended generation.
+    /// Whether a thread is waiting on `drained_condvar` for the commits of an ended generation to finish.
     is_awaited: AtomicBool,
     wait_lock: Mutex<()>,
     drained: Condvar,
@@ -138,8 +138,8 @@ impl DirtyMarks {
         ended
     }
 
-    /// Step 1 of [`DirtyMarks::take`]: starts the next generation, in which `segments` are clean. Returns the
-    /// number of the ended generation.
+    /// Step 1 of [`DirtyMarks::advance_generation`]: starts the next generation, in which `segments` are
+    /// clean. Returns the number of the ended generation.
     pub(crate) fn end_generation(&self, segments: &[(Slot, SegmentMask)]) -> u64 {
         let ended = self.generation.load(Ordering::SeqCst);
         self.for_each_remaining(ended, segments, |new, remaining| new.store(remaining, Ordering::Release));
@@ -165,7 +165,7 @@ impl DirtyMarks {
         by_parity(&self.in_flight, generation).load(Ordering::SeqCst) == 0
     }
 
-    /// Step 3: copies the bits that the commits of generation `ended` have set into the bitmap of the next
+    /// Step 3: copies the bits that the commits of `ended_generation` have set into the bitmap of the next
     /// generation, except for the bits of `segments`.
     pub(crate) fn carry_over(&self, ended: u64, segments: &[(Slot, SegmentMask)]) {
         self.for_each_remaining(ended, segments, |new, remaining| {
@@ -176,7 +176,7 @@ impl DirtyMarks {
     }
 
     /// Calls `visit` for each word of the next generation's bitmap. The second argument holds the bits that
-    /// remain dirty: the corresponding word in the bitmap of generation `ended`, without the bits of
+    /// remain dirty: the corresponding word in the bitmap of `ended_generation`, without the bits of
     /// `segments`.
     fn for_each_remaining(
         &self,

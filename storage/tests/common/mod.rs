@@ -1,4 +1,4 @@
-//! Shared helpers of the storage tests: disks to open stores on, and row constructors.
+//! Shared helpers of the storage tests: row constructors, and disks on which a store can be opened.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -58,8 +58,8 @@ impl Disk {
     }
 
     /// Simulates a crash; call it after closing every store on the disk. On an in-memory disk, this is a
-    /// power failure: the first `surviving` unsynced batches are kept, and the rest are lost. On RocksDB it
-    /// does nothing, so all writes survive, as they do when only the process is killed.
+    /// power failure: the first `surviving_batches` unsynced batches are kept, and the rest are lost. On
+    /// RocksDB it does nothing, so all writes survive, as they do when only the process is killed.
     pub(crate) fn crash(&self, surviving: usize) {
         match self {
             Disk::Memory(disk) => disk.crash(surviving),
@@ -120,9 +120,9 @@ pub(crate) fn in_db(db: u8, row: Row<'_>) -> Row<'_> {
     Row { key: KeyRef::new(db, row.key.key), ..row }
 }
 
-/// The row of `actor`'s sibling cell of `key`. `seen` is its causal context, as (actor, event number) pairs.
-/// `values` are the actor's own values, as (event number, expiry, value). An event number identifies one
-/// write of an actor.
+/// The row of `actor`'s sibling cell of `key`. `context_entries` is its causal context, as (actor, event
+/// number) pairs. `values` are the actor's own values, as (event number, expiry, value). An event number
+/// identifies one write of an actor.
 pub(crate) fn siblings<'a>(
     key: &'a [u8],
     actor: u64,

@@ -12,17 +12,17 @@ use gyre_storage::{
 const NOW: UnixMillis = UnixMillis(1_000);
 
 contract!(
-    newest_row_wins_in_whatever_order_rows_arrive,
+    the_newest_row_wins_regardless_of_arrival_order,
     rows_are_readable_after_reopening_with_the_cache_disabled,
     keys_that_are_prefixes_of_each_other_do_not_collide,
     databases_are_isolated,
     counter_cells_merge_with_the_register,
     sibling_cells_merge_and_are_superseded_by_a_newer_register,
     sibling_cells_survive_reopening_and_compaction,
-    reads_skip_many_old_versions,
+    a_read_finds_the_newest_rows_among_many_old_versions,
     a_paged_scan_returns_every_key_once,
     scan_pages_end_at_prefix_boundaries_and_make_progress,
-    scan_is_bounded_by_bytes,
+    a_scan_page_ends_at_its_byte_limit,
     a_scan_without_values_still_returns_versions_and_counters,
     a_scan_of_a_slot_returns_only_its_keys,
     key_counts_exclude_deleted_and_expired_keys,
@@ -32,7 +32,7 @@ contract!(
     metadata_records_are_separate_from_rows,
     empty_and_large_values_round_trip,
     empty_and_binary_keys_round_trip,
-    opening_a_store_twice_fails_on_rocksdb_and_shares_the_data_in_memory,
+    opening_a_store_twice_fails_on_rocksdb_but_succeeds_on_the_memory_engine,
 );
 
 fn value(store: &Store, key: &[u8]) -> Option<Vec<u8>> {
@@ -44,7 +44,7 @@ fn all_keys(store: &Store, keys_max: usize) -> Vec<(u8, Vec<u8>, Record)> {
     let (mut next, mut found, mut pages) = (Some(0), Vec::new(), 0);
     while let Some(from) = next {
         let page = store.scan(None, from, PREFIX_END, keys_max, 1 << 20, true).unwrap();
-        assert!(page.next.is_none_or(|next| next > from), "a page makes progress");
+        assert!(page.next.is_none_or(|next| next > from), "each page must advance the scan");
         found.extend(page.entries);
         next = page.next;
         pages += 1;
@@ -53,7 +53,7 @@ fn all_keys(store: &Store, keys_max: usize) -> Vec<(u8, Vec<u8>, Record)> {
     found
 }
 
-fn newest_row_wins_in_whatever_order_rows_arrive(disk: &Disk) {
+fn the_newest_row_wins_regardless_of_arrival_order(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[set(b"k", 5, b"five")]);
     commit(&store, &[set(b"k", 3, b"three")]);
@@ -183,7 +183,7 @@ fn sibling_cells_survive_reopening_and_compaction(disk: &Disk) {
     assert_eq!(page.entries, [(0, b"k".to_vec(), before)]);
 }
 
-fn reads_skip_many_old_versions(disk: &Disk) {
+fn a_read_finds_the_newest_rows_among_many_old_versions(disk: &Disk) {
     let store = disk.open_with(|options| options.row_cache_bytes = 0).unwrap();
     for hlc in 1..200 {
         commit(&store, &[set(b"k", hlc, hlc.to_string().as_bytes())]);
@@ -228,7 +228,7 @@ fn scan_pages_end_at_prefix_boundaries_and_make_progress(disk: &Disk) {
     assert!(store.scan(None, u64::MAX, u64::MAX, 1, 1, true).unwrap().entries.is_empty());
 }
 
-fn scan_is_bounded_by_bytes(disk: &Disk) {
+fn a_scan_page_ends_at_its_byte_limit(disk: &Disk) {
     let store = disk.open();
     for number in 0..20u64 {
         commit(&store, &[set(format!("key:{number}").as_bytes(), number + 1, &[b'x'; 1000])]);
@@ -368,7 +368,7 @@ fn empty_and_binary_keys_round_trip(disk: &Disk) {
     assert_eq!(all_keys(&store, 2).len(), 6);
 }
 
-fn opening_a_store_twice_fails_on_rocksdb_and_shares_the_data_in_memory(disk: &Disk) {
+fn opening_a_store_twice_fails_on_rocksdb_but_succeeds_on_the_memory_engine(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[set(b"k", 1, b"v")]);
     match (disk, disk.try_open()) {

@@ -22,7 +22,7 @@ fn fixture() -> PathBuf {
 const ADD_MEMBER_PATCH: &[u8] = b"\x02sixteen bytes at\x03\x01a";
 
 /// The rows that the fixture holds in SST files. Do not edit their keys or values: they are stored in the
-/// fixture's files, which are checked in.
+/// fixture's files, which are checked in. ("Horizon" is an earlier term for a flush version.)
 fn rows_in_files() -> Vec<Row<'static>> {
     vec![
         set(b"plain", 5, b"value"),
@@ -101,8 +101,8 @@ fn copy_of_fixture() -> tempfile::TempDir {
     dir
 }
 
-/// Checks that `stale_slots` slots need a full rehash when the store is opened, and that the Merkle digests
-/// then match those computed from scratch.
+/// Checks that `expected_stale_slots` slots need a full rehash when the store is opened, and that the Merkle
+/// digests then match those computed from scratch.
 fn check_trees(dir: &Path, stale_slots: u64) {
     let store = Store::open(&options(dir)).unwrap();
     assert_eq!(store.tree_stats().stale_slots, stale_slots);
@@ -123,7 +123,7 @@ fn a_directory_in_the_current_format_is_readable() {
 
 #[test]
 fn this_program_writes_what_the_fixture_holds() {
-    assert_eq!(FORMAT, 5, "a new format needs a fixture of its own");
+    assert_eq!(FORMAT, 6, "a new format needs a fixture of its own");
     let dir = tempfile::tempdir().unwrap();
     let out = std::env::var("GYRE_FIXTURE_OUT").map_or_else(|_| dir.path().to_path_buf(), PathBuf::from);
     write_fixture(&out);
@@ -135,20 +135,20 @@ fn this_program_writes_what_the_fixture_holds() {
 #[test]
 fn a_directory_in_another_format_is_rejected_with_migration_instructions() {
     // Gyre 1.0 wrote format 3.
-    for found in ["3", "6"] {
+    for found in ["3", "7"] {
         let dir = tempfile::tempdir().unwrap();
         {
             let mut options = rocksdb::Options::default();
             options.create_if_missing(true);
             options.create_missing_column_families(true);
-            let families = ["default", "expiry", "meta", "what_came_later"];
+            let families = ["default", "expiry", "meta", "family_of_a_future_format"];
             let db = rocksdb::DB::open_cf(&options, dir.path(), families).unwrap();
             db.put_cf(&db.cf_handle("meta").unwrap(), "storage.format", found).unwrap();
         }
         let error = Store::open(&options(dir.path())).unwrap_err();
-        assert_eq!(error, StorageError::UnknownFormat { found: found.into(), supported: 5 });
+        assert_eq!(error, StorageError::UnknownFormat { found: found.into(), supported: 6 });
         let text = error.to_string();
-        assert!(text.contains(&format!("format {found}, this program supports format 5")), "{text}");
+        assert!(text.contains(&format!("format {found}, this program supports format 6")), "{text}");
         assert!(text.contains("gyre export") && text.contains("gyre import"), "{text}");
     }
 }

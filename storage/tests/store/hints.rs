@@ -18,9 +18,9 @@ use proptest::prelude::*;
 contract!(
     each_key_has_one_hint_with_the_last_missed_timestamp,
     hint_pages_list_the_hints_of_one_target_in_ring_order,
-    only_an_unchanged_hint_is_removed,
+    a_hint_is_removed_only_if_unchanged_since_it_was_listed,
     a_batch_with_only_a_hint_is_committed,
-    hints_survive_reopening_with_their_statistics,
+    hints_and_their_statistics_survive_reopening,
     a_hint_that_exceeds_the_size_limit_becomes_a_repair_mark_and_its_row_is_stored,
     a_closed_target_gets_repair_marks_instead_of_hints,
     a_repair_mark_is_cleared_only_if_unchanged_since_it_was_listed,
@@ -93,7 +93,7 @@ fn hint_pages_list_the_hints_of_one_target_in_ring_order(disk: &Disk) {
     }
 }
 
-fn only_an_unchanged_hint_is_removed(disk: &Disk) {
+fn a_hint_is_removed_only_if_unchanged_since_it_was_listed(disk: &Disk) {
     let store = disk.open();
     write(&store, &set(b"a", 1, b"v"), &[7, 8]);
     write(&store, &set(b"b", 2, b"v"), &[7]);
@@ -103,8 +103,8 @@ fn only_an_unchanged_hint_is_removed(disk: &Disk) {
     assert_eq!(all_hints(&store, 7)[0].missed, Hlc(3));
     assert_eq!(store.drop_hints(7, &listed).unwrap(), 0);
     // Three more rows are written: another node's row with the same timestamp, an older row that arrives
-    // late, and that older row once more. Each write updates the hint, so `drop_hints` must not remove the
-    // hint if it is given a list from before that write.
+    // late, and that older row once more. Each write updates the hint, so `remove_delivered_hints` must not
+    // remove the hint if it is given a list from before that write.
     for late in [Row { version: version(3, 2), ..set(b"a", 3, b"w") }, set(b"a", 1, b"v"), set(b"a", 1, b"v")]
     {
         let listed = all_hints(&store, 7);
@@ -125,7 +125,7 @@ fn a_batch_with_only_a_hint_is_committed(disk: &Disk) {
     assert_eq!(all_hints(&store, 7).len(), 1);
 }
 
-fn hints_survive_reopening_with_their_statistics(disk: &Disk) {
+fn hints_and_their_statistics_survive_reopening(disk: &Disk) {
     let store = disk.open();
     for n in 0..20u64 {
         write(&store, &set(format!("key-{n}").as_bytes(), n + 5, b"v"), &[7]);
@@ -155,7 +155,7 @@ fn a_hint_that_exceeds_the_size_limit_becomes_a_repair_mark_and_its_row_is_store
     assert_eq!(
         names(&all_hints(&store, 7)),
         ["b".to_owned()].into(),
-        "hints are stored again below the limit"
+        "hints are stored again once their size is below the limit"
     );
 }
 
@@ -320,9 +320,9 @@ fn a_failed_hint_removal_poisons_the_store() {
     assert_eq!(stats(&store, 7).0, 1, "a hint whose removal failed is still counted");
 }
 
-/// Races writers that store hints against a thread that *replays* the hints: it delivers their rows and then
-/// deletes the hints. A row that the target has not received must keep its hint, so one more replay at the
-/// end must deliver all such rows.
+/// Runs three threads that store hints, concurrently with a thread that *replays* the hints: it delivers
+/// their rows and then deletes the hints. A row that the target has not received must keep its hint, so one
+/// more replay at the end must deliver all such rows.
 fn check_concurrent_replay(store: &Store) {
     const KEYS: usize = 20;
     let names: Vec<Vec<u8>> = (0..KEYS).map(|n| format!("key-{n}").into_bytes()).collect();
@@ -456,7 +456,7 @@ fn check_against_model(disk: &Disk, script: &[Action]) {
                 for stat in store.hint_stats() {
                     let of_target = hints.iter().filter(|((target, _), _)| *target == stat.target);
                     let oldest = of_target.map(|(_, missed)| *missed).min();
-                    assert_eq!(Some(stat.oldest), oldest, "`oldest` is exact after an expiry pass");
+                    assert_eq!(Some(stat.oldest), oldest, "an expiry pass finds the exact oldest timestamp");
                 }
             }
         }

@@ -57,7 +57,7 @@ fn commit_rows(store: &Store) {
     }
 }
 
-/// Kills a victim after about `commits` acknowledgments, and returns the number of the last acknowledged
+/// Kills a victim after about `commit_count` acknowledgments, and returns the number of the last acknowledged
 /// commit.
 fn kill_after(dir: &Path, policy: &str, commits: u64) -> u64 {
     let mut child = Command::new(std::env::current_exe().unwrap())
@@ -73,7 +73,7 @@ fn kill_after(dir: &Path, policy: &str, commits: u64) -> u64 {
     let parse_ack =
         |line: String| line.rsplit_once("acknowledged ").and_then(|(_, number)| number.parse().ok());
     while last < commits {
-        let line = lines.next().expect("the child process is still running").unwrap();
+        let line = lines.next().expect("the child process should still be running").unwrap();
         last = parse_ack(line).unwrap_or(last);
     }
     child.kill().unwrap();
@@ -93,7 +93,7 @@ fn check(dir: &Path, acknowledged: u64) {
             let record = store.read(KeyRef::new(0, &key(commit, row))).unwrap();
             // The value may be newer than `commit`: a commit that was not acknowledged may have overwritten
             // it.
-            let Some(ValueView::Bytes(value)) = record.view(UnixMillis(0)) else { panic!("{commit}: lost") };
+            let Some(ValueView::Bytes(value)) = record.view(UnixMillis(0)) else { panic!("commit {commit} was lost") };
             let value: u64 = std::str::from_utf8(value).unwrap().parse().unwrap();
             assert!(value >= commit, "acknowledged {commit}, found {value}");
         }

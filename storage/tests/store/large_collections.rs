@@ -20,7 +20,7 @@ contract! {
     a_projection_is_the_same_whether_it_is_read_from_the_cache_or_from_disk,
     a_continuously_written_collection_can_be_cached,
     a_projection_includes_a_long_string_that_hides_the_collection,
-    measuring_the_data_size_includes_elements_and_removes_those_of_deleted_collections,
+    a_size_measurement_counts_elements_and_removes_the_elements_of_deleted_collections,
 }
 
 fn open(disk: &Disk) -> Store {
@@ -166,7 +166,7 @@ fn a_continuously_written_collection_can_be_cached(disk: &Disk) {
     assert_eq!(open(disk).read(key).unwrap(), warm);
 }
 
-fn measuring_the_data_size_includes_elements_and_removes_those_of_deleted_collections(disk: &Disk) {
+fn a_size_measurement_counts_elements_and_removes_the_elements_of_deleted_collections(disk: &Disk) {
     let store = open(disk);
     let request = MeasureRequest {
         from: 0,

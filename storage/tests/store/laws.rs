@@ -63,8 +63,7 @@ fn sweep_expiring_values(set: &[u8]) -> &'static [u8] {
 }
 
 /// The row of `actor`'s sibling cell at timestamp `hlc`. The row's causal context covers the writes of all
-/// three actors up to timestamp `hlc - 3`. The higher `hlc` is, the newer is the row's base version. Some
-/// values expire.
+/// three actors up to timestamp `hlc - 3`. The row's base version increases with `hlc`. Some values expire.
 fn siblings(template: Row<'static>, actor: u64, hlc: u64) -> Row<'static> {
     let seen = [1, 2, 3].map(|other| (other, hlc.saturating_sub(3)));
     let expiry = hlc.is_multiple_of(2).then_some(hlc * 100);
@@ -194,7 +193,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(12))]
 
     #[test]
-    fn laws_hold_on_rocksdb((rows, shuffled, batch_rows) in history()) {
+    fn the_laws_of_applying_rows_hold_on_rocksdb((rows, shuffled, batch_rows) in history()) {
         check_laws(&rows, &shuffled, batch_rows, Disk::rocks);
     }
 

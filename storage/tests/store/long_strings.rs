@@ -1,5 +1,6 @@
 //! Tests of long strings: those of more than 1 MiB, which are stored in separate *parts* of 1 MiB each.
-//! Readers never notice the split, whatever the order in which rows arrive, and even if a crash loses parts.
+//! The split is invisible to readers, regardless of the order in which rows arrive, and even if a crash loses
+//! some parts.
 
 use crate::common::{Disk, commit, contract, delete, expiring, live_keys, read, set};
 use gyre_storage::{
@@ -146,7 +147,7 @@ fn a_crash_while_writing_parts_preserves_the_old_string() {
         drop(store);
         disk.crash(surviving);
         let store = disk.open();
-        assert!(has_value(&store, b"k", &old), "{surviving} new parts survived without their row");
+        assert!(has_value(&store, b"k", &old), "the old string must be readable if {surviving} new parts survive");
         store.compact().unwrap();
         assert!(has_value(&store, b"k", &old), "{surviving} new parts must not displace the old ones");
     }

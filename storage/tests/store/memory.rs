@@ -8,7 +8,7 @@ const BATCH_BYTES: usize = 16 << 20;
 const VALUE_BYTES: usize = 1 << 20;
 
 #[test]
-fn batches_larger_than_a_memtable_wait_until_earlier_ones_are_flushed() {
+fn a_batch_that_is_larger_than_a_memtable_waits_until_earlier_batches_are_flushed() {
     let dir = tempfile::tempdir().unwrap();
     let options =
         StoreOptions { row_cache_bytes: 0, memtable_bytes: MEMTABLE_BYTES, ..StoreOptions::new(dir.path()) };
@@ -31,9 +31,9 @@ fn batches_larger_than_a_memtable_wait_until_earlier_ones_are_flushed() {
         commit(&store, &rows);
         peak_bytes = peak_bytes.max(store.stats().engine.memtable_bytes);
     }
-    // The engine accepts a large batch only while the memtables hold at most four times `MEMTABLE_BYTES`.
-    // `bound` is the sum of that amount, the size of the batch that is then accepted, and the size of one
-    // more memtable as a margin.
+    // The engine accepts a large batch only while the memtables hold at most four times `MEMTABLE_BYTES`. The
+    // peak can therefore be that amount plus one batch. The test allows one more `MEMTABLE_BYTES` as a safety
+    // margin.
     let bound = (4 * MEMTABLE_BYTES + BATCH_BYTES + MEMTABLE_BYTES) as u64;
     assert!(peak_bytes <= bound, "{peak_bytes} bytes in memtables, {bound} allowed");
 }

@@ -1,7 +1,7 @@
-//! Tests of tombstone GC in the store. A slot's GC watermark is a timestamp, and a key is *dead* at that
-//! watermark if the key had been deleted or had expired by that time. A dead key is first hidden, and later
-//! *purged*, which means that its rows are removed from disk. Replicas return the same data whether or not
-//! they have purged the key yet.
+//! Tests of tombstone GC in the store. A GC watermark is a timestamp, and a key is *dead* at a watermark if
+//! the key had been deleted or had expired by that time. A dead key is first hidden, and later *purged*,
+//! which means that its rows are removed from disk. Replicas return the same data whether or not they have
+//! purged the key yet.
 //!
 //! Tombstone GC has three phases, and a slot has one watermark for each of them ([`GcWatermark`]). The list
 //! gives the name of each watermark, and what happens to a key that is dead at that watermark:
@@ -20,11 +20,12 @@ use gyre_storage::{
 };
 use proptest::prelude::*;
 
-/// Converts milliseconds, the time unit of these tests, to a hybrid logical clock value.
+/// Converts milliseconds, the time unit of these tests, to the raw value of a hybrid logical clock timestamp.
 fn ms(ms: u64) -> u64 {
     ms << 16
 }
 
+/// Like [`ms`], but returns an [`Hlc`].
 const fn hlc_at(ms: u64) -> Hlc {
     Hlc(ms << 16)
 }
@@ -48,7 +49,7 @@ contract! {
     a_new_sibling_of_a_dead_key_is_visible_in_every_gc_phase,
     merkle_digests_are_the_same_before_and_after_a_purge,
     a_key_with_a_hint_is_not_purged,
-    a_slot_is_purged_in_pages,
+    a_slot_is_purged_in_steps_of_limited_size,
     purging_continues_across_slots_until_the_key_limit_is_reached,
     a_crash_undoes_the_purge_of_a_key_either_completely_or_not_at_all,
 }
@@ -68,6 +69,7 @@ fn purge(store: &Store, key: &[u8]) -> PurgeStep {
     store.purge(slot(key), None, 1_000).unwrap()
 }
 
+/// The number of keys that have rows on disk, including dead keys that have not been purged yet.
 fn keys_on_disk(store: &Store) -> usize {
     state(store).len()
 }
@@ -106,11 +108,14 @@ fn gc_phases_first_hide_a_dead_key_and_then_remove_it(disk: &Disk) {
 fn gc_watermarks_are_durable_monotonic_and_ordered_by_phase(disk: &Disk) {
     let store = disk.open();
     let current_watermark = |store: &Store| store.gc_watermark(slot(b"k"));
+    // The watermark of a phase is capped at the watermark of the previous phase.
     raise_watermarks(&store, &[b"k"], watermark(5, 9, 7));
     assert_eq!(current_watermark(&store), watermark(5, 5, 5));
+    // A watermark never decreases.
     raise_watermarks(&store, &[b"k"], watermark(8, 3, 1));
     assert_eq!(current_watermark(&store), watermark(8, 5, 5));
     assert_eq!(store.gc_watermark(slot(b"other")), GcWatermark::default());
+    // A slot number that is out of range is ignored.
     store.raise_gc_watermarks(&[(gyre_storage::SLOTS, watermark(1, 1, 1))]).unwrap();
     drop(store);
     let store = disk.open();
@@ -139,6 +144,7 @@ fn live_keys_and_newer_rows_are_not_purged(disk: &Disk) {
     commit(&store, &[expiring(b"expired", ms(1), b"v", 20)]);
     let before = keys.map(|key| read(&store, key));
     raise_watermarks(&store, &keys, watermark(20, 20, 20));
+    // Only the sixth key, `expired`, is dead at the GC watermark.
     for (key, before) in keys.iter().zip(&before).take(5) {
         assert_eq!(&read(&store, key), before, "{}", String::from_utf8_lossy(key));
         assert_eq!(purge(&store, key).rows, 0);
@@ -234,9 +240,9 @@ fn superseded_counter_cells_of_live_keys_are_purged(disk: &Disk) {
     );
 }
 
-/// The row of `actor`'s sibling cell of the key `k`. `seen` is the causal context, as (actor, event) pairs,
-/// where an *event* is the timestamp that identifies one write of an actor. `values` has the event and the
-/// expiry time of each sibling in the cell.
+/// The row of `actor`'s sibling cell of the key `k`. `causal_context` consists of (actor, event) pairs, where
+/// an *event* is the timestamp that identifies one write of an actor. `values` has the event and the expiry
+/// time of each sibling in the cell.
 fn siblings(
     actor: u64,
     hlc: u64,
@@ -255,8 +261,9 @@ fn a_key_is_dead_once_all_its_siblings_are_deleted_or_expired(disk: &Disk) {
     raise_watermarks(&store, &[b"k"], watermark(9, 9, 9));
     assert_eq!(purge(&store, b"k").keys, 0, "no sibling has replaced the value written by `set`");
     assert_eq!(read(&store, b"k").view(UnixMillis(99)), Some(ValueView::Bytes(b"v")));
-    // `PLAIN` is the actor of writes that have no causal context, such as the `set` above. So this sibling
-    // replaces the value of that write, and then expires.
+    // `PLAIN` is the actor of writes that have no causal context, such as the `set` above. The causal context
+    // of the next sibling includes that write, so the sibling replaces the written value. The sibling then
+    // expires.
     commit(&store, &[siblings(1, ms(5), base, &[(PLAIN, ms(1))], &[(ms(5), Some(7))])]);
     assert!(read(&store, b"k").is_absent());
     let step = purge(&store, b"k");
@@ -286,9 +293,9 @@ fn a_new_sibling_of_a_dead_key_is_visible_in_every_gc_phase(disk: &Disk) {
         commit(store, &[set(b"k", ms(1), b"v"), delete(b"k", ms(2))]);
     }
     raise_watermarks(&hiding, &[b"k"], watermark(5, 0, 0));
-    // The store `hiding` already hides the tombstone, while `showing` still returns it. A sibling that
-    // `hiding` writes must have a base that is newer than the tombstone. With the base `Version::ZERO`,
-    // `showing` would treat the sibling as deleted by the tombstone.
+    // `hiding_store` already hides the tombstone, while `lagging_store` still returns it. A sibling that
+    // `hiding_store` writes must have a base that is newer than the tombstone. With the base `Version::ZERO`,
+    // `lagging_store` would treat the sibling as deleted by the tombstone.
     let purge_marker = read(&hiding, b"k");
     let base = purge_marker.sibling_state().base;
     assert!(purge_marker.is_purge_marker() && base > read(&showing, b"k").base());
@@ -336,13 +343,13 @@ fn a_key_with_a_hint_is_not_purged(disk: &Disk) {
     store.hint(&mut batch, 9, KeyRef::new(0, b"k"), version(ms(1), 1));
     store.commit(&mut batch).unwrap();
     raise_watermarks(&store, &[b"k"], watermark(5, 5, 5));
-    // `busy` is the number of keys that the purge has skipped.
+    // `busy` is the number of keys that the purge has skipped because they have hints or are being written.
     assert_eq!((purge(&store, b"k").busy, keys_on_disk(&store)), (1, 1));
     store.drop_hints(9, &store.hints_page(9, None, 9).unwrap()).unwrap();
     assert_eq!((purge(&store, b"k").keys, keys_on_disk(&store)), (1, 0));
 }
 
-fn a_slot_is_purged_in_pages(disk: &Disk) {
+fn a_slot_is_purged_in_steps_of_limited_size(disk: &Disk) {
     let store = disk.open();
     for number in 0..100 {
         commit(&store, &[delete(format!("{{tag}}{number}").as_bytes(), ms(1))]);
@@ -409,6 +416,8 @@ fn any_row() -> impl Strategy<Value = Row<'static>> {
     (0..KEYS.len(), 0..4u64, 1..12u64, any::<bool>()).prop_map(|(key, kind, time, is_swept)| {
         let version = version(ms(time), 4 + kind);
         let template = Row { key: KeyRef::new(0, KEYS[key]), version, ..set(b"", 0, b"") };
+        // Kind 0 is a tombstone, and kind 1 is a string value. Kinds 2 and 3 are counter cells, with the kind
+        // as the actor ID.
         match kind {
             0 => Row { body: Body::Tombstone, ..template },
             1 if time.is_multiple_of(2) => {
@@ -456,7 +465,8 @@ proptest! {
             _ => true,
         }).collect();
         let stores: Vec<Store> = (0..3).map(|_| Disk::memory().open()).collect();
-        let (old, new): (Vec<_>, Vec<_>) = rows.into_iter().partition(|row| row.version.hlc <= hlc_at(watermark_ms));
+        let (old, new): (Vec<_>, Vec<_>) =
+            rows.into_iter().partition(|row| row.version.hlc <= hlc_at(watermark_ms));
         // A real cluster never bases a new increment on a register that is dead at the GC watermark, so
         // discard the counter rows that have such a base.
         let dead: Vec<Version> = keys.iter().filter_map(|key| {
@@ -475,7 +485,11 @@ proptest! {
             if index == 2 && writes_before_purge {
                 commit(store, &new);
             }
-            raise_watermarks(store, &keys, watermark(watermark_ms, watermark_ms, if index > 0 { watermark_ms } else { 0 }));
+            raise_watermarks(
+                store,
+                &keys,
+                watermark(watermark_ms, watermark_ms, if index > 0 { watermark_ms } else { 0 }),
+            );
             store.purge(slot(b"t"), None, 100).unwrap();
             commit(store, &new);
             if index == 1 {

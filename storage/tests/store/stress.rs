@@ -17,6 +17,7 @@ struct Shared {
     names: Vec<Vec<u8>>,
     /// The highest acknowledged version of each key.
     acknowledged: Vec<AtomicU64>,
+    /// The counter from which the writers take the timestamps of new versions.
     clock: AtomicU64,
     running_writers: AtomicU64,
 }
@@ -25,6 +26,7 @@ struct Shared {
 struct Random(u64);
 
 impl Random {
+    /// A random number in `0..end`.
     fn below(&mut self, end: usize) -> usize {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -33,6 +35,7 @@ impl Random {
     }
 }
 
+/// Commits small batches of rows, and records the version of each row once its commit has returned.
 fn write(shared: &Shared, seed: u64) {
     let mut random = Random(seed);
     let mut batch = shared.store.batch();
@@ -54,6 +57,8 @@ fn write(shared: &Shared, seed: u64) {
     shared.running_writers.fetch_sub(1, Ordering::SeqCst);
 }
 
+/// Reads random keys until all writers have finished. No read may return a version that is older than an
+/// acknowledged one, or older than one that this thread has already read.
 fn read(shared: &Shared, seed: u64) {
     let mut random = Random(seed);
     let mut seen = vec![0; KEYS];
@@ -71,6 +76,8 @@ fn read(shared: &Shared, seed: u64) {
     }
 }
 
+/// Scans all keys repeatedly until all writers have finished. Each scan must reflect every write that was
+/// acknowledged before the scan started.
 fn scan(shared: &Shared) {
     while shared.running_writers.load(Ordering::SeqCst) > 0 {
         let lower_bounds: Vec<u64> = shared.acknowledged.iter().map(|a| a.load(Ordering::SeqCst)).collect();

@@ -1,8 +1,8 @@
 //! Tests of the expiry sweeper's effect on a store, on every storage engine.
 //!
 //! The store keeps an *expiry index*, with an entry for each row that has an expiry time. An entry is *due*
-//! once that time has come. The sweeper then *sweeps* the entry's row: it drops the expired value but keeps
-//! the version. A *pass* visits all due entries, in one or more *steps*. Each step is one call of
+//! once that time has come. The sweeper then *sweeps* the entry's row: it drops the row's expired value but
+//! keeps the row's version. A *pass* visits all due entries, in one or more *steps*. Each step is one call of
 //! `Store::sweep`.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -29,7 +29,7 @@ contract! {
     siblings_of_all_actors_are_swept_and_replicas_agree_byte_for_byte,
     deleting_a_fallback_sibling_row_removes_its_index_entry,
     replicas_that_sweep_independently_agree_byte_for_byte,
-    nothing_is_lost_while_keys_are_written_and_swept,
+    no_live_value_is_lost_when_writes_and_sweeps_run_concurrently,
     a_swept_fallback_row_can_be_deleted,
     a_poisoned_store_sweeps_nothing,
     every_sweep_reports_an_expired_collection_until_it_is_deleted,
@@ -81,8 +81,8 @@ fn expired_rows_become_tombstones_with_the_same_version(disk: &Disk) {
 }
 
 /// A store must not sweep an expired collection by itself, because another replica may have received a write
-/// that extends the collection's TTL. Instead, the store reports the collection to the caller in
-/// `SweepStep::expired`.
+/// that extends the collection's TTL. Instead, the store reports the collection in `SweepStep::expired`, so
+/// that the key's primary can delete it.
 fn every_sweep_reports_an_expired_collection_until_it_is_deleted(disk: &Disk) {
     let store = disk.open();
     let write_collection = |key: &'static [u8], hlc: u64, expiry_ms: Option<u64>| {
@@ -117,8 +117,8 @@ fn a_pass_resumes_where_it_stopped(disk: &Disk) {
         let step = store.sweep(pass, NOW, 10).unwrap();
         assert_eq!(step.oldest, Some(UnixMillis([100, 102, 105][sizes.len()])));
         sizes.push(step.swept);
-        // A row that is inserted during a pass and has already expired is swept by the current pass or the
-        // next one.
+        // Insert a row whose index entry sorts before the position that this pass has reached. Only the next
+        // pass can sweep that row.
         commit(&store, &[expiring(b"early", 50 + sizes.len() as u64, b"v", 1)]);
         match step.next {
             Some(next) => pass = next,
@@ -152,6 +152,7 @@ fn a_redelivered_row_is_swept_again(disk: &Disk) {
     let row = expiring(b"k", 5, b"value", 900);
     commit(&store, &[row]);
     sweep(&store);
+    // In the second iteration, a read first loads the key into the row cache.
     for is_cached in [false, true] {
         if is_cached {
             assert_eq!(read(&store, b"k"), swept(5, 900));
@@ -185,8 +186,8 @@ fn counter_cells_based_on_a_swept_register_stay_invisible(disk: &Disk) {
     assert_eq!(read(&store, b"n").view(NOW), Some(ValueView::Bytes(b"1")));
 }
 
-/// The row of `actor`'s sibling cell of the key `k`. It has one 100-byte sibling for each (event, expiry
-/// time) pair in `values`. An *event* is the number that identifies one write of an actor.
+/// The row of `actor`'s sibling cell of the key `k`. The cell has one 100-byte sibling for each (event,
+/// expiry time) pair in `values`. An *event* is the number that identifies one write of an actor.
 fn siblings(actor: u64, hlc: u64, values: &[(u64, Option<u64>)]) -> Row<'static> {
     let values: Vec<_> = values.iter().map(|&(event, expiry)| (event, expiry, LONG_VALUE)).collect();
     common::siblings(b"k", actor, hlc, Version::ZERO, &[], &values)
@@ -223,6 +224,7 @@ fn siblings_are_swept_individually_and_keep_their_metadata(disk: &Disk) {
     let after = [(1, true), (2, false), (3, false), (4, true)];
     check(&store, &after);
     assert_eq!(sweep(&store).due, 0, "nothing is due until the next sibling expires");
+    // In the second iteration, a read first loads the key into the row cache.
     for is_cached in [false, true] {
         if is_cached {
             check(&store, &after);
@@ -242,15 +244,15 @@ fn siblings_are_swept_individually_and_keep_their_metadata(disk: &Disk) {
 
 fn siblings_of_all_actors_are_swept_and_replicas_agree_byte_for_byte(disk: &Disk) {
     let [one, other] = [disk.open(), Disk::memory().open()];
-    // The rows of actors 7 and 8 are concurrent. The store `one` receives both rows, and then an older,
+    // The rows of actors 7 and 8 are concurrent. `first_store` receives both rows, and then an older,
     // superseded row of actor 8.
     let rows = [siblings(7, 5, &[(1, Some(300)), (2, Some(900))]), siblings(8, 6, &[(3, Some(300))])];
     commit(&one, &rows);
     commit(&one, &[siblings(8, 4, &[(3, Some(200))])]);
     commit(&other, &[rows[1]]);
     assert_eq!(other.sweep(SweepPass::default(), UnixMillis(300), 10).unwrap().swept, 1);
-    // The store `other` receives the row of actor 7 from a third replica, which has swept only the first of
-    // the row's two values.
+    // `second_store` receives the row of actor 7 from a third replica, which has swept only the first of the
+    // row's two values.
     let third = Disk::memory().open();
     commit(&third, &rows[..1]);
     third.sweep(SweepPass::default(), UnixMillis(300), 10).unwrap();
@@ -282,7 +284,7 @@ fn replicas_that_sweep_independently_agree_byte_for_byte(disk: &Disk) {
     let rows = [expiring(b"a", 5, b"x", 100), expiring(b"b", 6, b"y", 200), set(b"a", 4, b"z")];
     commit(&one, &rows);
     sweep(&one);
-    // The store `other` first receives the newest row of the key `a` in its swept form, as a tombstone.
+    // `second_store` initially receives the newest row of the key `a` in its swept form, as a tombstone.
     // Afterward it receives an older row of that key, and then the unswept form of the newest row.
     commit(&other, &[Row { body: Body::Tombstone, ..rows[0] }, rows[2]]);
     commit(&other, &[rows[1], rows[0]]);
@@ -292,7 +294,7 @@ fn replicas_that_sweep_independently_agree_byte_for_byte(disk: &Disk) {
 
 /// Two threads write rows, and commit some of those rows twice, while a third thread sweeps. In the end,
 /// every expired value has been swept and every live value is still there.
-fn nothing_is_lost_while_keys_are_written_and_swept(disk: &Disk) {
+fn no_live_value_is_lost_when_writes_and_sweeps_run_concurrently(disk: &Disk) {
     const KEYS: u64 = 40;
     let store = disk.open();
     let (clock, is_done) = (AtomicU64::new(1), AtomicBool::new(false));

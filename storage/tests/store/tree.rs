@@ -5,6 +5,10 @@
 //! no hashes: it only marks the segments that it changes as *dirty*. Dirty segments are rehashed when a
 //! digest is requested, or by a *refresh* (`Store::refresh_tree`). A slot is *stale* if all of its segments
 //! must be rehashed, for example after a database was flushed.
+//!
+//! *Fallback rows* are rows that a node stores on behalf of a replica that is down, and deletes after hinted
+//! handoff. Several tests call `Store::delete_fallback_rows` simply to remove a key without leaving a
+//! tombstone.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -20,8 +24,8 @@ contract!(
     superseded_counters_and_flushed_rows_do_not_affect_digests,
     digests_reflect_a_flush_after_reopening,
     digests_exclude_deleted_fallback_rows,
-    leaves_split_as_keys_are_added_and_merge_as_keys_are_removed,
-    one_write_to_a_large_slot_rehashes_one_segment,
+    tree_leaves_are_split_as_keys_are_added_and_are_merged_as_keys_are_removed,
+    after_one_write_to_a_large_slot_only_one_segment_is_rehashed,
     a_refresh_resumes_where_it_stopped,
     key_states_and_records_of_a_range_are_returned_in_pages,
     reopening_a_store_does_not_require_rehashing_its_trees,
@@ -143,7 +147,7 @@ fn superseded_counters_and_flushed_rows_do_not_affect_digests(disk: &Disk) {
     }
     let before = total(&other);
     commit(&store, &[counter(b"n", 3, 8, version(4, 1), 7)]);
-    assert_eq!(total(&store), before, "a cell on an older base is superseded");
+    assert_eq!(total(&store), before, "a counter cell that is based on an older register is superseded");
     // This counter cell is newer than the flush version that is set below, but its base is older.
     commit(&store, &[counter(b"alone", 3, 21, version(4, 1), 7)]);
     for replica in [&store, &other] {
@@ -181,7 +185,7 @@ fn digests_exclude_deleted_fallback_rows(disk: &Disk) {
     assert_eq!(total(&store), both);
 }
 
-fn leaves_split_as_keys_are_added_and_merge_as_keys_are_removed(disk: &Disk) {
+fn tree_leaves_are_split_as_keys_are_added_and_are_merged_as_keys_are_removed(disk: &Disk) {
     let store = disk.open();
     let keys: Vec<String> = (0..6_000).map(|n| format!("{{t}}{n}")).collect();
     let mut leaves = Vec::new();
@@ -206,7 +210,7 @@ fn leaves_split_as_keys_are_added_and_merge_as_keys_are_removed(disk: &Disk) {
     assert!(store.tree_stats().leaves <= 4, "{:?}", store.tree_stats());
 }
 
-fn one_write_to_a_large_slot_rehashes_one_segment(disk: &Disk) {
+fn after_one_write_to_a_large_slot_only_one_segment_is_rehashed(disk: &Disk) {
     for keys in [150, 1_500, 3_000] {
         let store = disk.open();
         let names: Vec<String> = (0..keys).map(|n| format!("{{t}}{n}")).collect();
@@ -338,6 +342,8 @@ fn any_row() -> impl Strategy<Value = Row<'static>> {
     (any_key(), 0..4u64, 0..12u64, 0..3u64).prop_map(|(key, kind, hlc, node)| {
         let expiry = (hlc % 3 == 0 && kind == 1).then_some(UnixMillis(hlc * 100));
         let template = Row { key, version: version(hlc + 1, 4 * node + kind), expiry, ..set(b"", 0, b"") };
+        // Kind 0 is a tombstone, and kind 1 is a string value. Kinds 2 and 3 are counter cells, with the kind
+        // as the actor ID.
         match kind {
             0 => Row { body: Body::Tombstone, ..template },
             1 => template,
@@ -407,6 +413,7 @@ fn apply(disk: &Disk, store: Store, event: &Event) -> Store {
     store
 }
 
+/// Applies `events` to a store on `disk`. Then checks the trees, both before and after reopening the store.
 fn run(disk: &Disk, events: &[Event]) {
     let mut store = disk.open();
     for event in events {
@@ -517,13 +524,13 @@ fn stress(disk: &Disk) {
 }
 
 #[test]
-fn no_row_is_missed_under_concurrent_commits() {
+fn trees_reflect_every_row_after_concurrent_commits() {
     stress(&Disk::memory());
 }
 
 #[cfg(feature = "rocksdb")]
 #[test]
-fn no_row_is_missed_under_concurrent_commits_on_rocksdb() {
+fn trees_reflect_every_row_after_concurrent_commits_on_rocksdb() {
     for _ in 0..3 {
         stress(&Disk::rocks());
     }

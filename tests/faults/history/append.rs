@@ -2,9 +2,9 @@
 //!
 //! The method is that of the Elle checker (Kingsbury and Alvaro, 2020). Every appended element is unique, so
 //! a list reveals the order in which its versions were written, and which transaction wrote each version.
-//! Unlike Elle, this checker takes the version order only from the read that ends the history. It also
-//! reports at most one dependency cycle per key group (the keys that share a prefix; see [`Workload`]),
-//! without determining which kind of anomaly the cycle represents.
+//! Unlike Elle, this checker takes the version order only from the final read of the history. It reports at
+//! most one dependency cycle per key group (the keys that share a prefix; see [`Workload`]), and does not
+//! determine which kind of anomaly the cycle represents.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -173,7 +173,7 @@ impl Checker<'_> {
         let mut lengths = BTreeMap::new();
         for (&(key, element), reply) in input.steps.iter().zip(replies) {
             let list = &self.lists[key];
-            // The length of the list before the step, if the reply agrees with the final list.
+            // The length of the list before the step, or `None` if the reply contradicts the final list.
             let before = match element {
                 Some(element) => {
                     usize::try_from(reply[0] - 1).ok().filter(|at| list.get(*at) == Some(&element))
@@ -225,8 +225,9 @@ mod tests {
     use super::super::workload::anomalies;
     use super::{Anomaly, Failure, ListAppend, Op, Operation, Transaction, Workload};
 
-    /// Builds an acknowledged transaction from the space-separated steps in `text`. For example, the step
-    /// `x+7:1` appends 7 to `x` and returns the length 1, and the step `y=78` reads `[7, 8]` from `y`.
+    /// Builds an acknowledged transaction from the space-separated steps in `text`. Every element is a single
+    /// digit. For example, the step `x+7:1` appends 7 to the list `x` and returns the length 1, and the step
+    /// `y=78` reads `[7, 8]` from the list `y`.
     fn ok(invoked: u64, completed: u64, text: &str) -> Op {
         let parse = |step: &str| {
             let key = usize::from(step.starts_with('y'));

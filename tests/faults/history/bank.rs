@@ -34,8 +34,8 @@ impl Workload for Bank {
             return Request::ReadAll;
         }
         let accounts = rng.shuffled((0..ACCOUNTS).collect());
-        // Each transfer has a different amount, so that the errors that two anomalies cause in the total are
-        // unlikely to cancel each other out.
+        // Each transfer has a different amount. If two anomalies both change the total, the two changes are
+        // then unlikely to cancel each other out.
         Request::Transfer {
             by_script: rng.pick(&[false, true]),
             from: accounts[0],

@@ -84,7 +84,7 @@ impl Workload for Counter {
             let anomaly = if last < acknowledged { Anomaly::LostWrite } else { Anomaly::UnexplainedWrite };
             violations.push((
                 anomaly,
-                format!("final value {last}, {acknowledged} acknowledged, {unknown} unknown"),
+                format!("final value {last}; increments: {acknowledged} acknowledged, {unknown} unknown"),
             ));
         }
 

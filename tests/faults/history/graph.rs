@@ -18,10 +18,13 @@ pub(super) enum Dependency {
 /// The outgoing edges of each transaction, indexed by the transaction's position in the history.
 pub(super) struct Graph(Vec<Vec<(usize, Dependency)>>);
 
+/// The state of a vertex in the depth-first search.
 #[derive(Clone, Copy)]
 enum Mark {
     Unvisited,
+    /// The vertex is on the current search path, so reaching it again closes a cycle.
     OnPath,
+    /// The search from the vertex has finished.
     Acyclic,
 }
 
@@ -44,7 +47,8 @@ impl Graph {
         Some(self.shortest_cycle_through(start))
     }
 
-    /// Searches depth-first from `vertex`, and returns a vertex that lies on a cycle, if it finds one.
+    /// Searches depth-first from `vertex`, and returns a vertex that lies on a cycle, or `None` if no cycle
+    /// is reachable.
     fn vertex_on_cycle(&self, vertex: usize, marks: &mut [Mark]) -> Option<usize> {
         match marks[vertex] {
             Mark::OnPath => Some(vertex),

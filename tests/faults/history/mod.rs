@@ -2,8 +2,8 @@
 //!
 //! Clients at every node run the [`append`], [`bank`] and [`counter`] workloads while a seeded schedule
 //! injects faults. The [`recorder`] stores each operation's invocation time, completion time and outcome, and
-//! each workload then checks the history of its own operations. The seed determines the schedule, but not the
-//! interleaving of operations.
+//! each workload then checks the history of its own operations. The seed determines the order and the victims
+//! of the faults, but not the interleaving of operations.
 
 mod append;
 mod bank;
@@ -35,13 +35,13 @@ const LONG_RUN_ROUNDS: usize = 6;
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
-    /// SIGKILL to one node.
+    /// Kills one node with SIGKILL. The node restarts when the fault ends.
     Kill,
-    /// SIGTERM to one node.
+    /// Stops one node gracefully with SIGTERM. The node restarts when the fault ends.
     Restart,
-    /// SIGSTOP to one node.
+    /// Freezes one node with SIGSTOP. The node resumes when the fault ends.
     Freeze,
-    /// SIGKILL to all nodes. One node stays down for the duration of the fault. The others restart
+    /// Kills all nodes with SIGKILL. One node stays down for the duration of the fault. The others restart
     /// immediately, and must recover without that node's data.
     KillAll,
     /// A network partition that separates a pair of nodes from all other nodes.
@@ -124,8 +124,8 @@ impl Scenario {
                 scope.spawn(|| recorder.run(&counter::Counter { with_scripts: false })),
                 scope.spawn(|| recorder.run(&counter::Counter { with_scripts: true })),
             ];
-            // Catch the panic that occurs if a node fails to recover, so that the clients are stopped in that
-            // case too. Otherwise `thread::scope` would wait for them forever.
+            // If a node fails to recover, the loop below panics. Catch the panic, so that the clients are
+            // still stopped. Otherwise `thread::scope` would wait for them forever.
             let injected = panic::catch_unwind(AssertUnwindSafe(|| {
                 for (fault, duration_ms) in schedule {
                     thread::sleep(FAULT_FREE_TIME);
@@ -154,8 +154,8 @@ impl Scenario {
     }
 }
 
-/// Injects `fault`. `order` lists all nodes in random order. The first one is the victim of a process fault,
-/// and a partition separates the first two from the rest.
+/// Injects `fault`. `shuffled_nodes` lists all nodes in random order. A process fault hits the first node,
+/// and a partition separates the first two nodes from the rest.
 fn inject(fault: Fault, order: &[usize], cluster: &mut Cluster, network: Option<&Network>) {
     let victim = order[0];
     match fault {

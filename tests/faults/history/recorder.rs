@@ -11,12 +11,12 @@ use super::workload::{Anomaly, Operation, Violation, Workload, anomalies};
 use crate::rng::Rng;
 use crate::support::eventually;
 
-/// The number of *lanes*, which are teams of clients that run in parallel. A lane consists of one client per
-/// node, and works on one key group (the keys that share a prefix; see [`Workload`]) at a time. Transactions
-/// on the same key group conflict, so they commit one at a time. With several lanes, a fault hits several
-/// commits, each in a different phase.
+/// The number of *teams* of clients that run in parallel. A team consists of one client per node, and works
+/// on one key group (the keys that share a prefix; see [`Workload`]) at a time. Transactions on the same key
+/// group conflict, so each team commits only one transaction at a time. Running several teams lets a fault
+/// interrupt several commits, which may be in different phases.
 const LANES: usize = 4;
-/// The number of acknowledged operations after which a lane moves to a new key group. The limit keeps the
+/// The number of acknowledged operations after which a team moves to a new key group. The limit keeps the
 /// lists of the `append` workload short, and bounds the running time of the checkers, which is quadratic in
 /// the number of operations on a key group. Failed operations do not count toward the limit, so the clients
 /// keep using a key group for as long as a fault makes its keys unavailable.
@@ -39,14 +39,15 @@ pub(super) struct Recorder<'a> {
     pub(super) level: Option<&'static str>,
     pub(super) seed: u64,
     pub(super) started: Instant,
-    /// Set just before a fault. Clients then skip their pauses, so that the fault interrupts many operations.
+    /// Set just before a fault is injected. Clients then skip their pauses, so that the fault interrupts many
+    /// operations.
     pub(super) burst: &'a AtomicBool,
     /// Set once the cluster has recovered from the last fault.
     pub(super) stop: &'a AtomicBool,
 }
 
 impl Recorder<'_> {
-    /// Runs `workload` until `stop` is set, then reads the final state and checks each key group.
+    /// Runs `workload` until `should_stop` is set, then reads the final state and checks each key group.
     pub(super) fn run<W: Workload>(&self, workload: &W) -> Report {
         let acknowledged = &[const { AtomicI64::new(0) }; LANES];
         let mut groups: BTreeMap<String, Vec<WorkloadOperation<W>>> = BTreeMap::new();
@@ -71,8 +72,8 @@ impl Recorder<'_> {
         report
     }
 
-    /// Returns the operations of one client, each with the prefix of its key group. `acknowledged` holds the
-    /// number of acknowledged operations of each lane.
+    /// Returns the operations of one client, each with the prefix of its key group. `acknowledged_by_team`
+    /// holds the number of acknowledged operations of each team.
     fn run_client<W: Workload>(
         &self,
         workload: &W,
@@ -166,7 +167,7 @@ impl Report {
         }
         for anomaly in anomalies(&self.violations) {
             let cases: Vec<_> = self.violations.iter().filter(|(found, _)| *found == anomaly).collect();
-            let summary = format!("{}: {} x {anomaly:?}", self.workload, cases.len());
+            let summary = format!("{}: {} cases of {anomaly:?}", self.workload, cases.len());
             println!("{summary}; first example: {:.EVIDENCE_CHARS_MAX$}", cases[0].1);
             if !permitted.contains(&anomaly) {
                 failures.push(summary);

@@ -47,7 +47,8 @@ impl Session {
             .map_err(|(Failure::Rejected(error) | Failure::Unknown(error))| Failure::Rejected(error))
     }
 
-    /// Runs `script`. `arguments` starts with the number of keys.
+    /// Runs `script` with EVAL. `arguments` holds the number of keys, the keys and any further arguments,
+    /// separated by spaces.
     pub(super) fn eval(&mut self, script: &str, arguments: &str) -> Outcome<Reply> {
         self.call(["EVAL", script].into_iter().chain(arguments.split(' ')))
     }

@@ -8,8 +8,9 @@ use crate::rng::Rng;
 
 /// Generates, executes and checks the operations on one *key group*: the keys that share a prefix.
 ///
-/// No operation spans two groups. Each group is therefore one linearizable object, and can be checked
-/// independently (this is the locality property of linearizability; Herlihy and Wing, 1990).
+/// No operation spans two groups. Each group can therefore be treated as a single object and checked on its
+/// own, because a history is linearizable if the history of each object is (the locality property; Herlihy
+/// and Wing, 1990).
 pub(super) trait Workload: Sync {
     type Input: Debug + Send;
     type Output: Debug + Send;
@@ -65,7 +66,7 @@ pub(super) enum Anomaly {
     PartialTransaction,
     /// A list, or the length that RPUSH returned, contradicts the final order of the list.
     IncompatibleOrder,
-    /// A transaction saw a key change between two of its steps, although it had not made that change itself.
+    /// A key changed between two steps of a transaction, although the transaction had not changed it.
     InternalInconsistency,
     /// The dependency graph has a cycle, so the history is not strictly serializable.
     Cycle,

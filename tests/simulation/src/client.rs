@@ -24,7 +24,7 @@ pub(crate) struct Client {
     pub(crate) pending_tags: Vec<Tag>,
     /// Queued operations, which run before any new one is generated.
     pub(crate) queued: Vec<PlannedOperation>,
-    /// Whether the client sends the queued operations at once, without its usual pause.
+    /// Whether the client sends the queued operations immediately, without its usual pause.
     pub(crate) skips_think_time: bool,
     /// How many times the failed operation has been retried so far.
     retries: u32,
@@ -65,8 +65,9 @@ impl Client {
                     self.skips_think_time = matches!(planned.action, Action::Set { .. })
                         && random.chance(IMMEDIATE_OVERWRITE_PER_MILLE);
                     if self.skips_think_time {
-                        // Repeat the SET at once, usually through another node. This tests that the second
-                        // write supersedes the one just acknowledged, even if the nodes' clocks differ.
+                        // Repeat the SET immediately, usually through another node. This tests that the
+                        // second write supersedes the one just acknowledged, even if the nodes' clocks
+                        // differ.
                         self.reconnect(random, nodes);
                         self.queued.push(planned);
                     }
@@ -79,7 +80,8 @@ impl Client {
                 if random.chance(700) {
                     self.reconnect(random, nodes);
                 }
-                // Retry an operation with an unknown outcome only if it is idempotent.
+                // A read-modify-write is not idempotent, so retry it only if it was rejected as unavailable
+                // and therefore had no effect.
                 let is_safe_to_retry = !planned.action.is_rmw() || status == OperationStatus::Unavailable;
                 if is_safe_to_retry && self.retries < RETRIES_MAX {
                     self.retries += 1;
@@ -103,10 +105,10 @@ impl Client {
     }
 }
 
-/// The operations that a client runs after `action` has succeeded as operation `tag`. The client releases the
-/// lock that it acquired, may remove the set member that it added, and may overwrite or delete the siblings
-/// that it read. Sometimes it sends the same removal twice, or writes twice with the same causal context, as
-/// two threads of one application might.
+/// The actions that a client runs next, after operation `tag` has successfully executed `action`. The client
+/// releases the lock that it acquired, may remove the set member that it added, and may overwrite or delete
+/// the siblings that it read. Sometimes it sends the same removal twice, or writes twice with the same causal
+/// context, as two threads of one application might.
 fn follow_up(random: &mut Random, action: Action, tag: Tag) -> Vec<Action> {
     match action {
         Action::Acquire => vec![Action::Release { holder: tag }],

@@ -28,7 +28,7 @@ pub(crate) struct CacheEntry {
     stale_since: Option<Micros>,
 }
 
-/// Whether the client caches the result of `operation`.
+/// Whether the client caches the result of `operation`, which accesses a key of the given `kind`.
 fn is_cached(operation: &Operation, kind: KeyKind) -> bool {
     let is_strict =
         operation.levels.quorum_mode == QuorumMode::Strict && operation.levels.read != Consistency::One;
@@ -44,11 +44,12 @@ impl World {
             && let Some(process) = &mut self.nodes[operation.node].process
         {
             let evicted = process.tracked_keys.begin_read(key.key_ref(), TRACKING_CLIENT, usize::MAX);
-            assert_eq!(evicted, None);
+            assert_eq!(evicted, None, "a tracking table without a size limit evicts no key");
         }
     }
 
-    /// Handles the end of any operation, which may create a cache entry or make other entries stale.
+    /// Handles the end of an operation. A read may create a cache entry, and any operation may make existing
+    /// entries stale.
     pub(crate) fn update_cache_entries(
         &mut self,
         operation: &Operation,

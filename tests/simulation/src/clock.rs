@@ -10,8 +10,8 @@ const EPOCH_MS: i64 = 1_767_225_600_000;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct WallClock {
-    /// How far the clock was ahead of the true time at the moment `since`, in microseconds. Negative if it
-    /// was behind.
+    /// How far the clock was ahead of the true time at the time `adjusted_at`, in microseconds. Negative if
+    /// it was behind.
     offset_us: i64,
     /// The drift, in microseconds gained per second.
     drift_ppm: i64,

@@ -16,8 +16,8 @@ use crate::queue::Micros;
 pub(crate) struct PendingCommit {
     pub(crate) batch: Batch,
     pub(crate) waiters: Vec<CommitWaiter>,
-    /// A copy of the rows, by key name. Filled only if the enabled planted bug (a deliberate defect that
-    /// tests the checkers) needs that copy.
+    /// A copy of the rows, by key name. It is made only if the enabled planted bug (a deliberate defect that
+    /// tests the checkers) needs it.
     pub(crate) rows: Vec<(Vec<u8>, Record)>,
     /// The key hash and the version of each row in the batch.
     pub(crate) row_ids: Vec<RowId>,
@@ -33,9 +33,10 @@ pub(crate) struct PendingCommit {
 pub(crate) struct CommitWaiter {
     /// Tells the coordinator which of its requests the commit has completed.
     pub(crate) ticket: Ticket,
-    /// For a string write or a deletion, the hash of the key and the row's timestamp. After the commit, they
-    /// are used to check whether a newer read-modify-write of the key may have read the key before this row
-    /// was stored. If so, the coordinator is notified that the write may have been superseded.
+    /// For a string write or a deletion, the hash of the key and the row's timestamp. After the commit, the
+    /// worker uses them to check whether a read-modify-write with a newer version may have read the key
+    /// before this row was stored. If so, the worker tells the coordinator that the write may have been
+    /// superseded.
     pub(crate) register_write: Option<(u64, Hlc)>,
 }
 
@@ -89,7 +90,7 @@ impl Node {
         });
     }
 
-    /// Planted bug: notifies the waiting operations before the batch is on disk.
+    /// Implements a planted bug: notifies the waiting operations before the batch is on disk.
     pub(crate) fn acknowledge_early(&mut self, env: &mut Env, worker: usize) {
         let Some(process) = &mut self.process else { return };
         let waiters = std::mem::take(&mut process.workers[worker].pending.waiters);

@@ -30,16 +30,15 @@ use crate::queue::{MS, Micros};
 pub(crate) const CONTROL_WORKER: usize = 0;
 /// The maximum duration of a background job on a healthy disk.
 const JOB_TIME_MAX: Micros = 3 * MS;
-/// The server's default request timeout. A fallback waits twice this long before it delivers the rows that it
-/// holds for another replica.
+/// The server's default request timeout. The control plane derives a delay from it: a fallback waits twice
+/// this long before it delivers the rows that it holds for another replica.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// This bit is set in the tag (the unique number) of each operation that the control plane starts: a hint
-/// replay, or the deletion of an expired key. Despite its name, the bit marks both kinds of operation. The
-/// lower bits hold the node's index and a sequence number.
+/// replay, or the deletion of an expired key. The lower bits hold the node's index and a sequence number.
 const REPLAY_TAG_BIT: u64 = 1 << 63;
-/// The lowest bit of the node's index in a tag that has `REPLAY_TAG_BIT` set. The bits below the index hold
-/// the sequence number.
+/// The bit position at which the node's index starts in a tag that has `CONTROL_TAG_BIT` set. The bits below
+/// that position hold the sequence number.
 const NODE_SHIFT: u32 = 40;
 
 /// The control plane of one process.
@@ -95,7 +94,8 @@ impl SimControlPlane {
 }
 
 impl Node {
-    /// The node's current time, settings and state, which the control plane's core receives with each input.
+    /// The node's current time, settings and state. The control plane's core receives this context with each
+    /// input.
     pub(crate) fn control_context(&mut self, env: &Env) -> ControlContext {
         ControlContext {
             now: self.now(env.queue.now()),
@@ -126,7 +126,7 @@ impl Node {
         effects.into_iter().for_each(|effect| self.execute_effect(env, effect));
     }
 
-    /// Handles a link from `worker` to `peer` going up or down.
+    /// Handles the opening or closing of the link from `worker` to `peer`.
     pub(crate) fn handle_link_change(&mut self, env: &mut Env, worker: usize, peer: usize, is_linked: bool) {
         if worker == CONTROL_WORKER {
             self.step_control(env, ControlInput::LinkChanged { peer: node_id(peer), is_linked });
@@ -233,15 +233,16 @@ impl Node {
         let document;
         let mut message = Message::decode(bytes).expect("the control plane encodes valid messages");
         if let Message::Topology { .. } = message {
-            // Send the process's own topology, because a planted bug (a deliberate defect that tests the
-            // checkers) may have altered the control plane's copy.
+            // Send the process's topology instead of the control plane's copy, because a planted bug (a
+            // deliberate defect that tests the checkers) may have altered that copy.
             document = topology.encode();
             message = Message::Topology { bytes: &document };
         }
         if let Message::Changes { changes, .. } = &mut message
             && let Some(changed_keys) = &mut changes.changes
         {
-            // Planted bug: omit the invalidations of repaired keys. Without the bug, `repaired` is empty.
+            // Planted bug: omit the invalidations of repaired keys. Without the bug, the set of repaired keys
+            // is empty.
             changed_keys.retain(|change| !repaired.contains(&KeyRef::new(change.db, &change.key).hash64()));
         }
         let at = WorkerAddress { node: self.index, worker: CONTROL_WORKER };

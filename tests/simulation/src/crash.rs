@@ -1,6 +1,6 @@
 //! The `--crash` scenario: two processes at a time are repeatedly killed and restarted a second later, with
-//! no other faults. Reads must observe every acknowledged write, even though the restarted nodes have missed
-//! some of those writes.
+//! no other faults. The scenario counts the reads that miss an acknowledged write. There should be none, even
+//! though the restarted nodes have missed some writes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,8 +18,8 @@ use crate::world::World;
 const FIRST_CRASH_AT: Micros = 10 * SECOND;
 /// How long a killed process stays down: long enough for fallbacks to replace both killed nodes.
 const DOWNTIME: std::ops::Range<Micros> = 500 * MS..1_500 * MS;
-/// The time between two crashes. It is short enough that hints from one crash are often still undelivered at
-/// the next.
+/// The time between two crashes. It is so short that the hints from one crash are often still undelivered
+/// when the next crash occurs.
 const CRASH_GAP: std::ops::Range<Micros> = 4 * SECOND..16 * SECOND;
 /// The maximum number of stale reads (reads that miss an acknowledged write) listed in the report.
 const EXAMPLES_MAX: usize = 20;
@@ -33,7 +33,8 @@ pub struct CrashReport {
     pub crashes: u64,
     /// The number of successful reads.
     pub reads: u64,
-    /// The number of reads that missed a write or increment acknowledged before they started.
+    /// The number of reads that missed a write or an increment that had been acknowledged before the read
+    /// started.
     pub stale_reads: u64,
     /// Descriptions of the first stale reads.
     pub examples: Vec<String>,
@@ -82,7 +83,8 @@ impl World {
 }
 
 impl CrashReport {
-    /// Counts the stale reads of one key. A read must observe every write acknowledged before it started.
+    /// Counts the stale reads of one key. A read is stale if it misses a write that was acknowledged before
+    /// the read started.
     fn count_stale_reads(&mut self, kind: KeyKind, operations: &[&Operation]) {
         let done = || operations.iter().filter(|operation| operation.status == OperationStatus::Done);
         for read in done().filter(|operation| operation.action == Action::Get) {

@@ -51,7 +51,7 @@ pub(crate) struct Env {
     /// Invalidations of client-side cache entries that are not yet delivered, each with the index of the node
     /// whose clients will receive it.
     pub(crate) invalidations: Vec<(usize, Invalidation)>,
-    /// Operations that have ended and whose clients are not yet notified.
+    /// Operations that have ended, but whose clients have not been notified yet.
     pub(crate) finished_operations: Vec<(Tag, Outcome)>,
     /// The incarnation number of each node's process. A real server sends this number in its handshake.
     pub(crate) incarnations: Vec<u64>,
@@ -72,28 +72,28 @@ pub(crate) struct Env {
     pub(crate) are_most_clocks_correct: bool,
     /// The number of times that a node used a time far from the true time, although most clocks were correct.
     pub(crate) undetected_clock_errors: u64,
-    /// Batches committed.
+    /// The number of batches committed.
     pub(crate) commits: u64,
-    /// Records sent by hinted handoff.
+    /// The number of records that hinted handoff has sent.
     pub(crate) hints_replayed: u64,
     /// The tombstone grace period. `None` disables tombstone GC.
     pub(crate) grace: Option<Micros>,
-    /// The slots that have keys.
+    /// The slots that contain at least one of the run's keys.
     pub(crate) slots: Vec<Slot>,
     /// For each slot, the highest GC watermark that any of its replicas has used to hide deleted and expired
     /// keys from reads.
     gc_watermark: BTreeMap<Slot, Hlc>,
-    /// Keys whose rows tombstone GC has removed.
+    /// The number of keys whose rows tombstone GC has removed.
     pub(crate) keys_purged: u64,
     /// The settings of all nodes.
     pub(crate) settings: ControlSettings,
-    /// Expired rows that the expiry sweeper has processed.
+    /// The number of expired rows that the expiry sweeper has processed.
     pub(crate) rows_swept: u64,
     /// The anti-entropy interval, or `None` while anti-entropy is disabled.
     pub(crate) repair_interval: Option<Micros>,
-    /// Completed anti-entropy sessions.
+    /// The number of completed anti-entropy sessions.
     pub(crate) repair_sessions: u64,
-    /// Rows that anti-entropy sessions sent.
+    /// The number of rows that anti-entropy sessions have sent.
     pub(crate) rows_repaired: u64,
     /// Whether idle workers wake up periodically to check their links for stalls, as they do in the server.
     pub(crate) has_idle_ticks: bool,
@@ -148,8 +148,8 @@ impl Env {
         }
     }
 
-    /// The rings that are derived from `plan`. Usually `plan` is the initial ring plan, and then the rings
-    /// that were built at the start are reused.
+    /// The rings that are derived from `plan`. If `plan` is the initial ring plan, as it usually is, the
+    /// rings that were built at the start of the run are reused.
     pub(crate) fn rings(&self, plan: &RingPlan) -> Rings {
         if *plan == self.topology.plan { self.rings.clone() } else { plan.rings() }
     }

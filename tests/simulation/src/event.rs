@@ -17,16 +17,18 @@ use crate::queue::{Micros, Queue};
 pub(crate) enum Event {
     /// A message arrives.
     Packet(Packet),
-    /// The owner of a link closes it if its messages still cannot be delivered.
+    /// A link's timeout expires. If the link's messages still cannot be delivered, the owner closes the link.
     LinkTimeout { link: LinkIndex, connection: u32 },
     /// The owner of a link detects that the link is down.
     LinkBroken { link: LinkIndex, connection: u32 },
     /// The owner of a disconnected link tries to reconnect.
     Dial { link: LinkIndex },
-    /// An event of the worker `at`. It is ignored if the node's process has stopped since the event was
-    /// scheduled, that is, if the node's count of starts and stops no longer equals `generation`.
+    /// An event for the worker that `address` identifies. `generation` is the number of times that the node
+    /// had started or stopped when the event was scheduled. If that number has changed since then, the event
+    /// belongs to a process that has stopped, and is ignored.
     Worker { at: WorkerAddress, generation: u32, payload: WorkerEvent },
-    /// An event of a whole node. Like a worker's event, it is ignored if the node's `generation` has changed.
+    /// An event for a whole node. Like an event for a worker, it is ignored if the node's `generation` has
+    /// changed.
     Node { node: usize, generation: u32, payload: NodeEvent },
     /// A client's operation reaches its node.
     Invoke { node: usize, tag: Tag },
@@ -45,10 +47,10 @@ pub(crate) enum Event {
 pub(crate) enum WorkerEvent {
     /// The worker's batch has reached the disk.
     Commit,
-    /// Planted bug (a deliberate defect that tests the checkers): the operations that wait for the batch are
-    /// notified too early.
+    /// The operations that wait for the batch are notified before it has reached the disk. Only a planted bug
+    /// (a deliberate defect that tests the checkers) causes this event.
     EarlyAcknowledgment,
-    /// The timer of the worker's coordinator, which was set for the time `at`, is due.
+    /// A timer of the worker's coordinator fires. It was set for the time `at`.
     Tick { at: u64 },
     /// A record was read from the disk.
     RecordRead { ticket: Ticket, key: KeyBuf },
@@ -69,7 +71,7 @@ pub(crate) enum NodeEvent {
     Sync,
     /// Drops superseded rows.
     Compact,
-    /// The control plane's timer, which was set for the time `at`, is due.
+    /// A timer of the control plane fires. It was set for the time `at`.
     Control { at: u64 },
     /// The fence for `epoch` has taken effect: the workers reject requests that were routed by the ring of an
     /// earlier epoch, and all rows that they accepted before the fence are on disk.
@@ -93,8 +95,8 @@ impl Event {
         }
     }
 
-    /// Adds this event to the hash of all events so far, which is used to check that two runs of one seed are
-    /// identical.
+    /// Adds this event to the *trace hash*, a hash of all events so far. Comparing trace hashes shows whether
+    /// two runs of one seed were identical.
     pub(crate) fn add_to_trace_hash<E>(&self, queue: &mut Queue<E>) {
         let (kind, detail) = match self {
             Event::Packet(packet) => {
@@ -120,7 +122,7 @@ impl Event {
 }
 
 impl WorkerEvent {
-    /// A number that stands for this kind of event in the hash of all events.
+    /// The number that represents this kind of event in the trace hash.
     fn trace_code(&self) -> usize {
         match self {
             WorkerEvent::Commit => 1,

@@ -21,7 +21,7 @@ pub(crate) enum FaultKind {
     OneWayPartitions,
     /// Two nodes cannot reach each other.
     PairPartitions,
-    /// Links disconnect spontaneously.
+    /// A few random links break.
     Disconnects,
     /// One link stays open but delivers nothing.
     FrozenLinks,
@@ -95,20 +95,20 @@ pub(crate) enum FaultEvent {
     CrashTwo,
     /// A random node goes down for a long time.
     LongOutage,
-    /// An operator requests a ring change: a node is to join, leave or change its weight, or pending changes
-    /// are canceled.
+    /// An operator requests a ring change: adding a node, removing a node, changing a node's weight, or
+    /// canceling the pending changes.
     RingChange,
     /// A process is killed, and restarted after the given time.
     Kill(usize, Micros),
     /// A machine is started.
     Start(usize),
-    /// A node has learned that it is an expired member, and must rejoin empty.
+    /// A node has learned that it is an expired member, and must rejoin with an empty store.
     Rejoin(usize),
     /// A paused process resumes.
     Resume(usize),
     /// A clock is corrected.
     ResetClock(usize),
-    /// A disk recovers. If the disk's failure had made the node's store fail, the process is restarted.
+    /// A disk recovers. If the disk fault has made the node's store fail, the process is restarted.
     RepairDisk(usize),
 }
 
@@ -276,8 +276,8 @@ impl World {
         }
     }
 
-    /// Kills a random node for a long period, unless some node is already down. Schedules the next such
-    /// outage.
+    /// Kills a random node and keeps it down for a long time, unless some node is already down. Schedules the
+    /// next such outage.
     fn start_long_outage(&mut self) {
         if self.are_faults_stopped {
             return;
@@ -333,8 +333,8 @@ impl World {
         let target_offset = self.env.random.below(2 * offset_max) as i64 - offset_max as i64;
         let change = target_offset - self.nodes[node].clock.offset_us(now);
         if self.nodes[node].clock.offset_us(now).unsigned_abs() > CLOCK_DRIFT_MS_MAX * MS {
-            // The clock was wrong, and this change may correct it. The node's peers still hold readings of
-            // the clock from before the change, so the clock counts as wrong for a while longer.
+            // The clock was wrong, and this change may correct it. But the node's peers still hold readings
+            // of the clock from before the change, so they consider the clock wrong for a while longer.
             self.clock_reset_at[node] = Some(now);
         }
         self.nodes[node].clock.jump(now, change);
@@ -367,9 +367,10 @@ impl World {
     }
 
     /// Whether the simulation may make `node` lose its unsynced data without violating the fsync policy's
-    /// guarantee. Under `everysec`, a row is safe unless all nodes that acknowledged it lose it within the
-    /// same second. So the loss is allowed only if no other node has lost rows since `node` last synced, and
-    /// no node is about to lose rows because of a failed sync.
+    /// guarantee. Under `appendfsync everysec`, a row is guaranteed to survive unless all nodes that
+    /// acknowledged it lose their unsynced data within the same second. So the simulation injects a loss only
+    /// if no other node has lost rows since `node` last synced, and no node is about to lose rows because of
+    /// a failed sync.
     fn may_lose_unsynced_data(&self, node: usize) -> bool {
         if self.plan.grace.is_some() && !self.is_fully_replicated() {
             // A node that is down may become an expired member, and then discards its data. If another node
@@ -399,8 +400,8 @@ impl World {
     }
 
     /// Whether the simulation may make `node` lose its disk. At most one replica of a key may lose its data,
-    /// so all disk losses of a run hit the same node. Each key must also have at least three replicas, so
-    /// that the other replicas still form a majority.
+    /// so within a run, only one node ever loses its disk. Each key must also have at least three replicas,
+    /// so that the other replicas still form a majority.
     fn may_lose_disk(&self, node: usize) -> bool {
         let is_only_victim = self.disks_lost.iter().all(|other| *other == node);
         is_only_victim

@@ -1,4 +1,4 @@
-//! Flushes: a random node occasionally deletes a whole database.
+//! Flushes (`FLUSHDB`): from time to time, a random node deletes all keys of a database.
 
 use gyre_cluster::coordinator::Tag;
 use gyre_cluster::level::Level;

@@ -19,8 +19,8 @@ const FIRST_FREEZE_AT: Micros = 10 * SECOND;
 const FREEZE_DURATION: std::ops::Range<Micros> = 500 * MS..12 * SECOND;
 /// The fault-free time between two freezes.
 const FREEZE_GAP: std::ops::Range<Micros> = 4 * SECOND..8 * SECOND;
-/// How long the cluster may take to detect a freeze. An operation that starts more than this long into a
-/// freeze must succeed if a responsive node can serve it.
+/// How long the cluster may take to detect a freeze. An operation that starts after this time has passed must
+/// succeed if a responsive node can serve it.
 const DETECTION_TIME_MAX: Micros = SECOND;
 /// How long a partitioned node may take to reconnect after a thaw. During this time, the node may already
 /// receive requests as a primary although it cannot reach the other replicas yet, so operations may fail.
@@ -29,21 +29,22 @@ const RECONNECT_TIME_MAX: Micros = 3 * SECOND;
 /// A period in which a node or link was unresponsive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Freeze {
-    /// The frozen or partitioned node, whose own clients stall with it. `None` if only links were affected.
+    /// The node that was paused or cut off from all other nodes. Its own clients are expected to stall.
+    /// `None` if only links were affected.
     node: Option<usize>,
     started_at: Micros,
     ended_at: Micros,
 }
 
-/// The result of the scenario. The counts and the latency exclude the clients of a frozen or partitioned
-/// node, because those clients stall with their node.
+/// The result of the scenario. The counts and the latency exclude the clients of a node that is paused or cut
+/// off from all other nodes, because that node cannot serve its clients.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct FreezeReport {
     /// The report of the whole run.
     pub run: SimulationReport,
     /// The number of freezes.
     pub freezes: u64,
-    /// The number of completed operations.
+    /// The number of successful operations.
     pub done: u64,
     /// The number of failed operations that started before a freeze or during its first second.
     pub failed_initially: u64,
@@ -51,8 +52,8 @@ pub struct FreezeReport {
     pub failed_after_thaw: u64,
     /// Descriptions of the operations that failed at any other time.
     pub failed_otherwise: Vec<String>,
-    /// The highest latency of any operation, in microseconds. An operation that started before a freeze is
-    /// measured from the start of the freeze.
+    /// The highest latency of any operation, in microseconds. If a freeze began while an operation was
+    /// running, the latency is measured from the start of the freeze.
     pub latency_us_max: u64,
 }
 
@@ -119,7 +120,8 @@ impl FreezeReport {
         if is_on_frozen_node {
             return;
         }
-        // Time spent waiting for a key lock before the freeze is not caused by the freeze.
+        // An operation may already have been waiting for a key lock when the freeze began. That wait was not
+        // caused by the freeze, so it is not counted.
         let waiting_since = last_freeze.map_or(started_at, |freeze| started_at.max(freeze.started_at));
         self.latency_us_max = self.latency_us_max.max(ended_at - waiting_since);
         let is_at_start =

@@ -1,5 +1,5 @@
-//! The `--grow` scenario: many nodes (a sixth of the final number) join a large cluster at once, and the
-//! network is partitioned in half during the ring transition.
+//! The `--grow` scenario: many nodes (a sixth of the cluster's final size) join a large cluster at once, and
+//! the network is partitioned into two halves during the ring transition.
 
 use std::fmt;
 
@@ -18,8 +18,9 @@ use crate::world::World;
 const JOIN_AT: Micros = 20 * SECOND;
 /// The duration of the partition.
 const PARTITION_DURATION: Micros = 60 * SECOND;
-/// How long the scenario waits for the ring transition to reach its last step, `bridge`, in which requests
-/// need a joint quorum. The scenario then waits up to the same time again for the transition to complete.
+/// The time limit for each of the scenario's two waits. The scenario first waits for the ring transition to
+/// reach its last step, `bridge`, in which requests need a joint quorum. It then waits for the transition to
+/// complete.
 const STEP_TIME_MAX: Micros = 15 * MINUTE;
 
 /// The result of the scenario.
@@ -27,7 +28,7 @@ const STEP_TIME_MAX: Micros = 15 * MINUTE;
 pub struct GrowReport {
     /// The report of the whole run.
     pub run: SimulationReport,
-    /// The number of nodes that owned the ring before the transition, and the number that joined.
+    /// The number of owners before the transition, and the number of nodes that joined.
     pub nodes: (usize, usize),
     /// The number of seconds from the join request until all nodes used the new ring. This period includes
     /// the partition.
@@ -76,9 +77,9 @@ pub fn grow(seed: u64, nodes: usize) -> Result<GrowReport, SeedFailure> {
 }
 
 impl World {
-    /// Runs the simulation until `is_reached` returns `true` for every running node. `is_reached` receives
-    /// the step of the node's ring transition (`None` if there is no transition) and the number of owners in
-    /// the node's ring.
+    /// Runs the simulation until `is_target_state` returns `true` for every running node. That closure
+    /// receives the step of the node's ring transition (`None` if there is no transition) and the number of
+    /// owners in the node's ring.
     fn run_until_ring(
         &mut self,
         is_reached: impl Fn(Option<TransitionPhase>, usize) -> bool,

@@ -30,7 +30,7 @@ pub(crate) enum KeyKind {
     Siblings,
     /// Additions and removals of set members, and reads.
     Set,
-    /// A list that is nearly empty: elements are pushed and popped.
+    /// Pushes and pops on a list that stays nearly empty.
     Queue,
     /// Operations of every kind, on the same key.
     Mixed,
@@ -51,6 +51,7 @@ impl KeyKind {
     ];
 }
 
+/// A key that the clients use. Its name consists of its kind and its index, for example `counter-7`.
 #[derive(Clone, Debug)]
 pub(crate) struct Key {
     pub(crate) name: Vec<u8>,
@@ -90,9 +91,9 @@ pub(crate) enum Action {
     },
     /// APPEND of the operation's tag.
     Append,
-    /// SET NX of a value that contains the operation's tag.
+    /// Acquires a lock: SET NX of a value that contains the operation's tag.
     Acquire,
-    /// Deletes the key if it still has the value that operation `holder` wrote.
+    /// Releases a lock: deletes the key if it still has the value that operation `holder` wrote.
     Release {
         holder: Tag,
     },
@@ -186,10 +187,10 @@ pub(crate) struct Operation {
     /// that had ended before it started.
     pub(crate) lower_bound: LowerBound,
     /// The version of a write that was acknowledged before the operation started. If the operation is a blind
-    /// write, its version must be greater.
+    /// write, it must get a greater version than this one.
     pub(crate) must_supersede: Version,
-    /// This version and all older ones were deleted by a flush before the operation started, so the operation
-    /// must not observe them.
+    /// The greatest version that a flush had deleted before the operation started. The operation must not
+    /// observe that version or an older one.
     pub(crate) flush_version: Version,
     /// The sibling writes and deletions that the operation must observe.
     pub(crate) sibling_bound: Option<Box<SiblingLowerBound>>,
@@ -198,8 +199,8 @@ pub(crate) struct Operation {
     /// Whether only the key's own replicas count toward the operation's quorum, so that the quorum overlaps
     /// with those of other such operations.
     pub(crate) has_strict_quorum: bool,
-    /// Whether a replica of the key lost rows while the operation ran, so that the checkers draw no
-    /// conclusions from the operation's result.
+    /// Whether a replica of the key lost rows while the operation ran. If so, the checkers do not require
+    /// later operations to observe the operation's result.
     pub(crate) is_tainted: bool,
     /// Whether the client has timed out and stopped waiting for the outcome.
     pub(crate) is_abandoned: bool,
@@ -209,8 +210,9 @@ pub(crate) struct Operation {
 }
 
 impl Operation {
-    /// Records that the operation may have used fallbacks. Its quorum then need not overlap any other, so the
-    /// operation need not observe earlier writes, and later operations need not observe its result.
+    /// Records that the operation may have used fallbacks. Its quorum then need not overlap the quorum of any
+    /// other operation, so the operation need not observe earlier writes, and later operations need not
+    /// observe its result.
     pub(crate) fn mark_sloppy(&mut self) {
         self.has_strict_quorum = false;
         (self.lower_bound, self.flush_version) = (LowerBound::default(), Version::ZERO);
@@ -257,8 +259,8 @@ impl History {
         self.pending.iter().map(|&tag| &self.operations[tag as usize])
     }
 
-    /// After a replica has lost data, sets `is_tainted` on the pending operations that `is_affected` selects,
-    /// and no longer requires them to observe any earlier write.
+    /// After a replica has lost data, sets `is_affected_by_data_loss` on the pending operations that
+    /// `is_affected` selects, and no longer requires them to observe any earlier write.
     pub(crate) fn taint(&mut self, is_affected: impl Fn(&Operation) -> bool) {
         for &tag in &self.pending {
             let operation = &mut self.operations[tag as usize];

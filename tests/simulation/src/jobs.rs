@@ -18,8 +18,8 @@ use crate::mutation::{Distortion, Mutation};
 use crate::node::{Node, Process, node_id};
 use crate::queue::Micros;
 
-/// Under `Mutation::TreeMissesLeaf`, the Merkle tree of every Nth slot omits all keys of that slot. This
-/// constant is N.
+/// Under `Mutation::TreeMissesLeaf`, one in this many slots has a Merkle tree that omits all of the slot's
+/// keys.
 const OMITTED_SLOT_STRIDE: Slot = 4;
 
 impl Node {
@@ -62,7 +62,7 @@ impl Process {
                 result
             }
             // While anti-entropy is disabled, report that no slot is marked for repair, because the control
-            // plane would start an anti-entropy session for a marked slot.
+            // plane would otherwise start an anti-entropy session for each marked slot.
             StorageJob::ReadMarks if env.repair_interval.is_none() => JobResult::MarksRead(Ok(Vec::new())),
             StorageJob::Repair { work_id, work } => {
                 let replica = InstrumentedStore { store, env: RefCell::new(env), stored: RefCell::default() };
@@ -147,7 +147,8 @@ impl Distortion {
 }
 
 /// The wrapper through which anti-entropy accesses a node's store. It checks that each received row is in the
-/// *journal* (the checkers' list of all rows ever created), and injects `Mutation::TreeMissesLeaf`.
+/// *journal* (the checkers' list of all rows ever created), and injects the planted bug
+/// `Mutation::TreeMissesLeaf` if that bug is enabled.
 struct InstrumentedStore<'a> {
     store: &'a Store,
     env: RefCell<&'a mut Env>,

@@ -19,8 +19,8 @@ use crate::world::World;
 /// The tag (the operation number) that all scans and counts use. No operation on a key has this tag. One tag
 /// is enough, because only one scan or count is in flight at a time.
 pub(crate) const KEYSPACE_TAG: Tag = Tag(1 << 61);
-/// A key whose expiry time is within this margin of the current time may or may not be found, because the
-/// nodes' clocks differ slightly.
+/// If a key's expiry time is within this margin of the current time, a scan or a count may either include or
+/// omit the key, because the nodes' clocks differ slightly.
 const EXPIRY_MARGIN_MS: u64 = 2_000;
 
 impl World {
@@ -46,7 +46,7 @@ impl World {
             );
             ensure!(
                 (certainly_live.len()..=possibly_live.len()).contains(&counted),
-                "database {db} has the live keys {certainly_live:?}, but {counted} were counted"
+                "database {db} has the live keys {certainly_live:?}, but its key count is {counted}"
             );
         }
         Ok(())
@@ -64,8 +64,8 @@ impl World {
     }
 
     /// Scans database `db` in small pages, and returns the key names. Each page is requested from a random
-    /// node at a random consistency level. That must not affect the result, because the replicas have
-    /// converged.
+    /// node at a random consistency level. The choice of node and level must not affect the result, because
+    /// the replicas have converged.
     fn scan(&mut self, db: u8) -> Result<Vec<String>, String> {
         let (mut found, mut from) = (Vec::new(), 0);
         loop {

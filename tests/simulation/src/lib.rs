@@ -1,7 +1,7 @@
 //! Deterministic simulation of a whole Gyre cluster, in one thread under virtual time. The unmodified
-//! production cores run against an adversarial network, disks, clocks and clients, all driven by one seed,
-//! and checkers validate what the clients observe. `docs/simulation.md` describes what is simulated and what
-//! is asserted.
+//! production cores (the protocols, as state machines without I/O) run against a simulated network, disks,
+//! clocks and clients, into which faults are injected. One seed determines all random choices. Checkers
+//! validate what the clients observe. `docs/simulation.md` describes what is simulated and what is asserted.
 //!
 //! [`run_seed`] runs one seed. It derives the run's parameters, called the *plan*, from the seed, and builds
 //! a *world* from that plan: the clients, the network and the nodes. Each node has a disk, a clock and
@@ -14,7 +14,7 @@
     clippy::cast_possible_truncation,
     clippy::cast_possible_wrap,
     clippy::cast_sign_loss,
-    reason = "all numbers are small and come from the simulation itself, and a panic fails the run"
+    reason = "all numbers are small and come from the simulation itself, and a panic only fails the run"
 )]
 
 mod checkers;

@@ -1,5 +1,5 @@
-//! Handlers for the local events of a node and its workers: timers that are due, and disk operations that
-//! have completed.
+//! Handlers for the local events of a node and its workers: timers that fire, and disk operations that
+//! complete.
 
 use gyre_cluster::control::ControlInput;
 use gyre_cluster::message::{Reason, ScanRange};
@@ -62,7 +62,7 @@ impl Node {
             NodeEvent::Sync => {
                 if let Some(process) = &self.process {
                     // The error can be ignored here: after a failed sync the store rejects all writes, and
-                    // `World::check_disk` detects that.
+                    // `World::check_disk` detects the failure.
                     let _ = process.store.sync();
                 }
                 self.schedule_sync(env);

@@ -26,7 +26,8 @@ struct Arguments {
     keep_going: bool,
 }
 
-/// A fixed fault scenario. The seed determines only its random details.
+/// A scripted fault scenario. The kinds of fault are fixed, and the seed determines only details such as
+/// their timing.
 #[derive(Clone, Copy, Debug)]
 enum Scenario {
     Split,

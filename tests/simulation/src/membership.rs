@@ -69,8 +69,8 @@ struct RejoinState {
 }
 
 impl Node {
-    /// Whether this node's topology lists `peer` as an expired member. If so, this node rejects messages from
-    /// `peer`.
+    /// Whether this node's topology lists node `member_index` as an expired member. That node may be this
+    /// node itself. Messages from an expired member are rejected.
     pub(crate) fn is_expired_member(&self, env: &Env, peer: usize) -> bool {
         let topology = self.process.as_ref().map(|process| &process.topology);
         topology.is_some_and(|topology| topology.is_expired(node_id(peer), env.incarnations[peer]))
@@ -133,8 +133,8 @@ impl Node {
         true
     }
 
-    /// Passes the topology to the control plane. Under [`Mutation::WatermarkNotAgreed`], the control plane
-    /// gets a distorted copy, which lists every unavailable peer as expired.
+    /// Passes the topology to the control plane. Under the planted bug [`Mutation::WatermarkNotAgreed`], the
+    /// control plane gets a distorted copy, which lists every unavailable peer as expired.
     pub(crate) fn publish_topology(&mut self, env: &mut Env) {
         let Some(process) = &self.process else { return };
         let (mut topology, ring) = (process.topology.clone(), Arc::clone(&process.rings.joint));
@@ -194,9 +194,9 @@ impl Node {
 }
 
 impl World {
-    /// Whether a connection attempt from node `owner` (the node that opens the link) to node `peer` fails
-    /// because one of them considers the other an expired member. If `peer` considers `owner` expired, the
-    /// two exchange their topologies, so that `owner` learns that it has expired.
+    /// Whether a connection attempt from node `dialer` to node `peer` fails because one of them considers the
+    /// other an expired member. If `peer` considers `dialer` expired, the two nodes exchange their
+    /// topologies, so that `dialer` learns that it has expired.
     pub(crate) fn rejects_connection(&mut self, owner: usize, peer: usize) -> bool {
         let is_expired = self.nodes[peer].is_expired_member(&self.env, owner);
         if is_expired {
@@ -231,7 +231,8 @@ impl World {
         self.env.queue.after(SECOND, Event::Fault(FaultEvent::Start(node)));
     }
 
-    /// Checks that a node expired only after it was unreachable for the whole grace period.
+    /// Checks that `node`, which has expired, was down for the whole grace period, and had not been back for
+    /// long when it expired.
     fn check_outage_length(&self, node: usize) -> Result<(), String> {
         let (now, grace) = (self.env.queue.now(), self.env.grace.unwrap_or_default());
         let (from, until) = self.outages[node].unwrap_or((now, None));

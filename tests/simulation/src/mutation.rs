@@ -19,7 +19,8 @@ use crate::fault::FaultKind;
 pub enum Mutation {
     /// A replica acknowledges a row before its batch has reached the disk.
     AckBeforeApply,
-    /// A read whose replicas disagree returns its result without repairing the replicas on other nodes.
+    /// When a read finds that the replicas disagree, its coordinator returns the result without repairing the
+    /// replicas on other nodes.
     NoReadRepair,
     /// A replica returns the row that arrived last instead of the one with the greatest version.
     ArrivalOrder,
@@ -66,15 +67,16 @@ pub enum Mutation {
     WatermarkNotAgreed,
     /// An expired member rejoins with its old data.
     ExpiredMemberKeepsData,
-    /// A replica that stores a row does not tell the coordinator that it may already hold a newer version of
-    /// the key.
+    /// A replica that receives a row may already hold a newer version of the key, but does not report that to
+    /// the coordinator.
     SupersededIgnored,
     /// A replica accepts the row of a read-modify-write without the compare-and-set check.
     CasConflictIgnored,
     /// The primary of a read-modify-write stores its row before any other replica has accepted it.
     PrimaryFirst,
-    /// A replica does not record the read-modify-writes that begin on a key. The coordinator of a blind write
-    /// therefore never learns that a read-modify-write with a later version may have missed its write.
+    /// A replica does not record that a read-modify-write of a key has begun. The coordinator of a blind
+    /// write therefore never learns that a read-modify-write with a later version may have read the key
+    /// before the blind write arrived.
     RmwUnmarked,
     /// After a primary failover, replicas still accept the former primary's write.
     OldPrimaryAccepted,
@@ -86,9 +88,10 @@ pub enum Mutation {
     /// During a ring transition, requests go only to the old owners, instead of to both the old and the new
     /// ones.
     BridgeIgnored,
-    /// Writes delivered by a repair or a hint do not invalidate client-side cache entries.
+    /// Rows that arrive through repair or hinted handoff do not invalidate client-side cache entries.
     RepairSkipsInvalidation,
-    /// The primary of a read-modify-write on a collection does not wait for another replica to accept it.
+    /// The primary of a read-modify-write on a collection does not wait for another replica to accept the new
+    /// row.
     AcceptanceAssumed,
     /// The participants of a transaction (the replicas of its keys) prepare it without validating its reads.
     ValidationSkipped,
@@ -98,7 +101,7 @@ pub enum Mutation {
     ReadsDoNotWait,
     /// Intents and votes do not survive a restart.
     IntentLostInCrash,
-    /// A participant drops its intent when it considers the coordinator failed.
+    /// A participant drops its intent when it suspects that the coordinator has failed.
     IntentDropped,
     /// A transaction's coordinator keeps waiting for a majority of the participants to prepare, although so
     /// many have rejected the transaction that no majority is possible.
@@ -263,8 +266,8 @@ pub(crate) enum Distortion {
     LastArrivalWins(BTreeMap<Vec<u8>, Record>),
     /// A read returns the same record as the first read of its key did.
     StaleSnapshots(BTreeMap<Vec<u8>, Record>),
-    /// Reads are unaffected, but when tombstone GC purges a key, the key's last value is written back to the
-    /// store. The map holds those values.
+    /// Reads are unaffected, but when tombstone GC purges a key, the value that the key had before its
+    /// deletion is written back to the store. The map holds those values.
     OldValuesKept(BTreeMap<Vec<u8>, Record>),
 }
 
@@ -278,8 +281,7 @@ impl Distortion {
         }
     }
 
-    /// Whether this distortion needs a copy of each committed row, which [`Distortion::record_committed`]
-    /// receives.
+    /// Whether a copy of each committed row must be passed to [`Distortion::record_committed`].
     pub(crate) fn needs_rows(&self) -> bool {
         matches!(self, Distortion::LastArrivalWins(_) | Distortion::OldValuesKept(_))
     }
@@ -324,7 +326,8 @@ impl Mutation {
         )
     }
 
-    /// The only fault of a run with this bug, if the usual mix of faults triggers the bug too rarely.
+    /// The kind of fault that triggers this bug, if the usual mix of faults triggers the bug too rarely. A
+    /// run with this bug then injects no other kind of fault. `None` if the usual mix is sufficient.
     pub(crate) fn trigger(self) -> Option<FaultKind> {
         match self {
             Mutation::ActorReused => Some(FaultKind::DiskLosses),

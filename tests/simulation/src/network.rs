@@ -2,11 +2,12 @@
 //!
 //! As in the server, each worker opens one link to every other node, and is called the *owner* of that link.
 //! The owner sends requests on the link, and the peer replies on it. A link models a TCP connection: messages
-//! arrive in order and once, or the link breaks and all messages in flight are lost. A lost packet appears as
-//! a delay of all later messages. There is no ordering between links. Unlike TCP, the network may also
-//! deliver a second copy of a message, late and out of order, and the receiver must tolerate that. Requests
-//! that are not idempotent are never duplicated: for example, a read-modify-write, the prepare request of a
-//! transaction, or a Paxos request that asks for a promise or a vote.
+//! arrive in order and once, or the link breaks and all messages in flight are lost. A lost packet is
+//! retransmitted, so its only effect is to delay its message and all later ones. There is no ordering between
+//! links. Unlike TCP, the network may also deliver a second copy of a message, late and out of order, and the
+//! receiver must tolerate that. Requests that are not idempotent are never duplicated. Examples are a
+//! read-modify-write, the prepare request of a transaction, and a Paxos request that asks for a promise or a
+//! vote.
 //!
 //! A fault can *block* all messages from one node to another, or *freeze* a single link so that it delivers
 //! nothing. Messages sent meanwhile are *stalled*: they are queued, as in a socket buffer, and delivered when
@@ -69,10 +70,12 @@ impl LinkIndex {
 #[derive(Clone, Debug)]
 pub(crate) struct Packet {
     pub(crate) link: LinkIndex,
+    /// The number that identifies the connection on which the message was sent.
     pub(crate) connection: u32,
     /// Whether the packet travels from the peer to the owner.
     pub(crate) is_response: bool,
     pub(crate) bytes: Vec<u8>,
+    /// The sender's hybrid logical clock at the time of sending.
     pub(crate) clock: Hlc,
     /// Whether the packet is a duplicate, which is delivered late and outside the link's order.
     pub(crate) is_duplicate: bool,
@@ -83,7 +86,7 @@ impl Packet {
         if self.is_response { self.link.owner(nodes).node } else { self.link.peer(nodes) }
     }
 
-    /// The sender and the receiver.
+    /// The indices of the sending node and the receiving node.
     pub(crate) fn direction(&self, nodes: usize) -> (usize, usize) {
         let (owner, peer) = (self.link.owner(nodes).node, self.link.peer(nodes));
         if self.is_response { (peer, owner) } else { (owner, peer) }
@@ -125,6 +128,7 @@ struct Link {
     is_frozen: bool,
 }
 
+/// One direction of a link.
 #[derive(Default)]
 struct Direction {
     /// The arrival time of the last message. No later message arrives earlier.
@@ -165,7 +169,7 @@ pub(crate) struct Network {
     /// `from * nodes + to`.
     blocks: Vec<u16>,
     /// The factor by which the latency is multiplied in each direction between two nodes. Indexed like
-    /// `blocks`.
+    /// `block_counts`.
     slowdown: Vec<u16>,
 }
 
@@ -182,7 +186,8 @@ impl Network {
         }
     }
 
-    /// Sends a request from worker `from` to node `to`. Returns `false` if it was not sent and never will be.
+    /// Sends a request from worker `from` to node `to`. Returns `false` if the request was dropped, because
+    /// the link is down or its send queue is full.
     pub(crate) fn send(
         &mut self,
         queue: &mut Queue<Event>,
@@ -199,8 +204,9 @@ impl Network {
         }
         self.control_traffic.count(message);
         // Requests that are not idempotent rely on TCP's at-most-once delivery; no node ever retransmits one.
-        // For example, a replica that rejects a compare-and-set guarantees that it has not stored the row,
-        // but it might later accept a duplicate of the request.
+        // A duplicate would be unsafe. For example, a replica that rejects a compare-and-set thereby
+        // guarantees that it has not stored the row, and would break that guarantee if it later accepted a
+        // duplicate of the request.
         let may_duplicate = match message {
             Message::Paxos { step, .. } => matches!(step, PaxosRequest::Decide(_)),
             Message::Rmw { .. } | Message::Cas { .. } => false,
@@ -232,9 +238,9 @@ impl Network {
         self.transmit(queue, random, packet(link, connection, is_response, message, clock), true);
     }
 
-    /// For planted bugs (deliberate defects that test the checkers): makes worker `from` receive an
-    /// acknowledgment of `request` that node `to` never sent. Returns whether the worker's link to `to` is
-    /// open.
+    /// For planted bugs (deliberate defects that test the checkers): makes the worker `requester` receive an
+    /// acknowledgment of `request` from node `peer`, although `peer` never sent one. Returns whether the
+    /// worker's link to `peer` is open.
     pub(crate) fn forge_response(
         &mut self,
         queue: &mut Queue<Event>,
@@ -269,6 +275,8 @@ impl Network {
         self.schedule(queue, random, packet, delay);
     }
 
+    /// Schedules the arrival of `packet` after `delay`, but not before that of the packets ahead of it. If
+    /// the packet cannot be delivered now, queues it instead.
     fn schedule(&mut self, queue: &mut Queue<Event>, random: &mut Random, packet: Packet, delay: Micros) {
         if self.is_stuck(&packet) {
             return self.stall(queue, random, packet);
@@ -279,6 +287,8 @@ impl Network {
         queue.at(at, Event::Packet(packet));
     }
 
+    /// Queues `packet` until the fault ends. The first queued packet starts the timeout after which the owner
+    /// closes the link.
     fn stall(&mut self, queue: &mut Queue<Event>, random: &mut Random, packet: Packet) {
         let now = queue.now();
         let (link, connection) = (packet.link, packet.connection);
@@ -452,7 +462,8 @@ impl Network {
         self.links[link.0 as usize].connection != 0
     }
 
-    /// Whether either all or none of the workers of node `owner` have a link to `peer`.
+    /// Whether the workers of node `owner` are in the same state: all of them have a link to `peer`, or none
+    /// of them has.
     pub(crate) fn are_worker_links_consistent(&self, owner: usize, peer: usize) -> bool {
         let has_link =
             |worker| self.is_open(LinkIndex::of(WorkerAddress { node: owner, worker }, peer, self.nodes));
@@ -466,8 +477,8 @@ impl Network {
         })
     }
 
-    /// Closes a link if its connection is still `connection`. Messages in flight are lost, and the owner
-    /// reconnects after a random delay. Returns whether the link was closed.
+    /// Closes `link`, unless `connection` is no longer its current connection. Messages in flight are lost,
+    /// and the owner reconnects after a random delay. Returns whether the link was closed.
     pub(crate) fn disconnect(
         &mut self,
         queue: &mut Queue<Event>,

@@ -1,5 +1,5 @@
 //! A simulated machine and its process: the production store, clock and coordinators, plus a simulated
-//! version of the server's shell.
+//! version of the server's shell (the code that performs the I/O).
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,13 +52,13 @@ pub(crate) struct Node {
     pub(crate) disk: MemoryDisk,
     pub(crate) clock: WallClock,
     pub(crate) options: StoreOptions,
-    /// The number of starts and stops so far. Each event of this node carries the number, so that events that
-    /// were scheduled by an earlier process can be ignored.
+    /// The number of starts and stops so far. Each event of this node carries this number, so that the node
+    /// can ignore the events that an earlier process has scheduled.
     pub(crate) generation: u32,
     /// The node's latest incarnation number, as the other nodes know it from the topology.
     pub(crate) incarnation: u64,
     pub(crate) process: Option<Process>,
-    /// When the process that is about to start may do so. It first waits for its [startup
+    /// The time until which the start of the process is postponed. A starting process waits for its [startup
     /// delay](Store::startup_delay), so that the wall clock can catch up with the timestamps that the
     /// previous process may have used.
     starts_at: Option<Micros>,
@@ -83,7 +83,7 @@ pub(crate) struct Process {
     pub(crate) locks: Locks,
     pub(crate) transactions: Arc<TransactionTable>,
     pub(crate) tracked_keys: TrackingTable,
-    /// The hashes of the keys that were repaired on this node. Filled only under
+    /// The hashes of the keys that were repaired on this node. The set is filled only under
     /// [`Mutation::RepairSkipsInvalidation`].
     pub(crate) repaired_key_hashes: BTreeSet<u64>,
     /// How the enabled planted bug (a deliberate defect that tests the checkers) distorts the store.
@@ -99,6 +99,7 @@ pub(crate) struct Process {
 pub(crate) struct Worker {
     pub(crate) core: Coordinator,
     pub(crate) pending: PendingCommit,
+    /// The time of the coordinator's next scheduled tick.
     pub(crate) wakeup_at: Option<u64>,
 }
 
@@ -124,7 +125,7 @@ impl Locks {
         }
     }
 
-    /// Releases a lock. Returns the waiter that now holds it, if any.
+    /// Releases a lock. Returns the waiter that now holds the lock, if any.
     pub(crate) fn unlock(&mut self, key_hash: u64) -> Option<(usize, OpId)> {
         let next = self.0.get_mut(&key_hash).expect("only a held lock is released").release();
         if next.is_none() {
@@ -298,7 +299,8 @@ impl Node {
         std::mem::take(&mut self.backlog)
     }
 
-    /// Replaces the disk of the stopped machine with an empty one.
+    /// Replaces the disk of the stopped machine with an empty one. With `has_cold_disk`, the new disk behaves
+    /// as if none of its data were cached in memory.
     pub(crate) fn lose_disk(&mut self, has_cold_disk: bool) {
         self.disk = MemoryDisk::new();
         self.disk.set_cold(has_cold_disk);
@@ -355,7 +357,8 @@ impl Node {
         Some(result)
     }
 
-    /// Handles an incoming message. Returns `false` if the link must be closed.
+    /// Handles an incoming message. Returns `false` if the link must be closed, because the sender is an
+    /// expired member or the message's timestamp is too far ahead.
     pub(crate) fn receive(&mut self, env: &mut Env, packet: &Packet) -> bool {
         let nodes = env.network.nodes;
         let wall = self.now(env.queue.now()).wall;
@@ -404,6 +407,8 @@ impl Node {
         true
     }
 
+    /// Passes a message from node `from` to the coordinator of `worker`, after applying any planted bug that
+    /// affects such messages.
     fn serve(&mut self, env: &mut Env, worker: usize, from: usize, packet: &Packet, message: Message<'_>) {
         if env.mutation == Some(Mutation::RepairSkipsInvalidation)
             && let Message::Repair { key, .. } = &message
@@ -445,7 +450,7 @@ impl Node {
 
     /// Planted bug: rewrites the encoded intent in `bytes` so that it passes validation on this node. For
     /// each key, the digest of the record that the transaction read is replaced by the digest of this node's
-    /// record. With `is_for_counters_only`, only keys with counter cells are rewritten.
+    /// record. With `is_for_counters_only`, only the digests of keys that have counter cells are replaced.
     fn forge_read_digests(&self, bytes: &[u8], is_for_counters_only: bool) -> Vec<u8> {
         let mut intent = Intent::decode(bytes).expect("a sent intent is well-formed");
         for part in &mut intent.parts {
@@ -490,10 +495,10 @@ fn lose_hints(store: &Store) {
     }
 }
 
-/// Increments and persists the node's incarnation number, as the server does. Starts from the stored number
-/// or from `known_to_peers`, whichever is greater; in a real cluster, peers report that number to a node that
-/// has lost its disk. Returns the new incarnation number, and the one that would result from the stored
-/// number alone, which only [`Mutation::ActorReused`] uses. Returns `None` if the disk fails.
+/// Increments and persists the node's incarnation number, as the server does. The new number is one more than
+/// the stored number or `known_to_peers`, whichever is greater. (In a real cluster, a node that has lost its
+/// disk learns `known_to_peers` from its peers.) Returns two numbers: the new one, and the stored one plus 1.
+/// Only [`Mutation::ActorReused`] uses the second. Returns `None` if the disk fails.
 fn next_incarnation(store: &Store, known_to_peers: u64) -> Option<(u64, u64)> {
     let last = store
         .meta_get(META_INCARNATION)

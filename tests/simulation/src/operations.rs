@@ -26,11 +26,11 @@ use crate::workload::{self, PlannedOperation};
 use crate::world::World;
 
 /// The maximum duration of an operation on a node that is not paused. It is the timeout of a
-/// read-modify-write that is forwarded to its primary, plus a margin. An operation is allowed this much time
-/// again if another node takes it over, after a failover or after the primary has rejected it.
+/// read-modify-write that is forwarded to its primary, plus a margin. A read-modify-write may take twice as
+/// long, because a second node may take it over after a failover, or after the primary has rejected it.
 pub(crate) const OPERATION_TIME_MAX: Micros = 2_600 * MS;
-/// The timeout for the reads, scans and counts that the simulation itself runs in its final checks. It is
-/// long because a scan visits the ranges of the ring one after another.
+/// The timeout for the reads, scans and key counts that the simulation itself runs in its final checks. It
+/// is long because a scan visits the ranges of the ring one after another.
 const OUTCOME_TIME_MAX: Micros = 60 * SECOND;
 
 impl World {
@@ -121,8 +121,8 @@ impl World {
         self.env.receipts.begin(tag, key.key_ref().hash64(), now);
         let padding_bytes =
             if self.env.random.chance(50) { self.env.random.below(3_000) as usize } else { 0 };
-        // The checker of `KeyKind::String` keys derives a value's length from the tags in the value, so these
-        // values get no padding.
+        // Values of `KeyKind::String` keys get no padding, because the checker for these keys computes a
+        // value's length from the operation tags that the value contains.
         let padding_bytes = if key.kind == KeyKind::String { 0 } else { padding_bytes };
         let value = [marker(tag.0).into_bytes(), vec![b'.'; padding_bytes]].concat();
         let context_from = match operation.action {
@@ -142,7 +142,7 @@ impl World {
         }
     }
 
-    /// Delivers the outcomes of finished operations.
+    /// Passes the outcome of each finished operation to the part of the simulation that started it.
     pub(crate) fn deliver_outcomes(&mut self) {
         for key in std::mem::take(&mut self.env.merged_siblings) {
             self.checkers.record_sibling_merge(key);
@@ -165,6 +165,8 @@ impl World {
             let message = format!("an operation ended a second time, with {outcome:?}\n{operation}");
             return self.record_if_violation(Err(message));
         }
+        // This planted bug (a deliberate defect that tests the checkers) sends an increment a second time if
+        // the first attempt has timed out.
         if self.env.mutation == Some(Mutation::ForwardedTwice)
             && let (Action::Increment { delta }, Outcome::Failed(Failure::Timeout { .. })) =
                 (operation.action, &outcome)
@@ -254,7 +256,7 @@ impl World {
         if !operation.action.is_read()
             && replicas.iter().any(|&replica| !core.accepts_writes(node_id(replica)))
         {
-            // A fallback for a replica whose disk is full does not count toward the quorum, so the rejection
+            // If a replica's disk is full, its fallback does not count toward the quorum, so the rejection
             // may be correct.
             return Ok(());
         }
@@ -381,8 +383,8 @@ fn start_operation(
         Action::Increment { delta } => Rmw::Add { delta },
         Action::Append => Rmw::Append { value, bytes_max: STRING_BYTES_MAX },
         Action::Acquire => {
-            // Strip the padding, because `Action::Release` deletes the lock only if the stored value equals
-            // the value without padding.
+            // Strip the padding (the trailing dots). `Action::Release` compares the lock's stored value with
+            // an unpadded value, and deletes the lock only if the two are equal.
             let value = value.split(|&byte| byte == b'.').next().unwrap_or(value);
             let (condition, expiry) = (SetCondition::Nx, ExpiryChange::Clear);
             core.read_modify_write(

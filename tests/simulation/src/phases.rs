@@ -32,7 +32,7 @@ const RECOVERY_TIME_MAX: Micros = 2 * HOUR;
 /// How long the delivery of all hints may take. After many failed deliveries to a node, a hint holder waits
 /// one minute before it tries again.
 const HINT_REPLAY_TIME_MAX: Micros = 5 * 60 * SECOND;
-/// The anti-entropy interval in the final phase, if anti-entropy was disabled before.
+/// The anti-entropy interval during the final checks, for runs in which anti-entropy was disabled until then.
 const REPAIR_INTERVAL: Micros = 10 * SECOND;
 /// How long anti-entropy may take to compare all slots, in addition to the wait for its next scheduled
 /// sessions. A message that was lost during the faults blocks a session for one minute.
@@ -43,7 +43,8 @@ const RUN_TIME_AFTER_RECOVERY: Micros = 3 * SECOND;
 /// must first be one grace period old, and then waits for the GC watermark, which advances in steps of a
 /// third of the grace period.
 const PURGE_GRACE_PERIODS_MAX: Micros = 3;
-/// How long the simulation waits for the operations and messages in flight to end. No operation takes longer.
+/// How long the simulation waits for the operations in flight to end and for the messages in flight to
+/// arrive. No operation takes longer than this.
 const DRAIN_TIME: Micros = 10 * SECOND;
 
 /// The client-visible content of a record.
@@ -177,19 +178,19 @@ impl World {
         for owner in 0..self.plan.nodes {
             for peer in (0..self.plan.nodes).filter(|&peer| peer != owner) {
                 if !self.env.network.is_linked(owner, peer) {
-                    return format!("node {owner} has no link to {peer}");
+                    return format!("node {owner} has no link to node {peer}");
                 }
                 let control = self.nodes[owner].process.as_ref().map(|process| &process.control.core);
                 if !control.is_some_and(|control| control.is_available(node_id(peer))) {
-                    return format!("node {owner} considers node {peer} down, or its disk full");
+                    return format!("node {owner} believes that node {peer} is down or has a full disk");
                 }
             }
         }
         String::new()
     }
 
-    /// Describes a node's hybrid logical clock that is so far ahead that another node rejects its timestamps.
-    /// Returns `None` if there is no such clock.
+    /// Looks for a node whose hybrid logical clock is so far ahead that another node rejects its timestamps.
+    /// Returns a message that says how far ahead the clock is, or `None` if there is no such node.
     fn describe_rejected_clock(&self, true_time: UnixMillis) -> Option<String> {
         let processes: Vec<_> = self.nodes.iter().filter_map(|node| node.process.as_ref()).collect();
         for observer in &processes {
@@ -325,7 +326,7 @@ impl World {
             .find_map(|node| node.describe_leftover_tombstone(self.env.queue.now(), deleted_before))
     }
 
-    /// The client-visible content of each replica of each key.
+    /// The client-visible content of each key, on each of the key's replicas.
     fn visible_values(&self) -> Vec<Vec<Option<VisibleValue>>> {
         let true_time = UnixMillis(true_time_ms(self.env.queue.now()));
         let visible = |record: &Record| {
@@ -420,7 +421,8 @@ impl World {
     }
 
     /// Checks that the key count that a node's store maintains matches a full scan, whose result is
-    /// `entries`. If the store has marked some slots to be counted again, they are counted first.
+    /// `entries`. If the store has marked the counts of some slots as out of date, those slots are recounted
+    /// first.
     fn check_key_count(&self, node: &Node, entries: &[(u8, Vec<u8>, Record)]) -> Result<(), String> {
         let now = UnixMillis(true_time_ms(self.env.queue.now()));
         let (live, counts) = node
@@ -430,7 +432,7 @@ impl World {
                     record.apply_gc_watermark(gc_watermark.hidden).view(now).is_some()
                 };
                 let live = entries.iter().filter(is_live).count() as u64;
-                // The server counts such slots again in small steps, in the background.
+                // Recount all marked slots now. The server does this in small steps, in the background.
                 while store.recount_step(now, usize::MAX)? {}
                 Ok::<_, StorageError>((live, store.count_keys(&SlotSet::all(), now)?))
             })

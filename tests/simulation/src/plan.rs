@@ -16,7 +16,7 @@ use crate::random::{Random, mix};
 use crate::split::{PARTITION_DURATION, PARTITION_START};
 use crate::transactions::TransactionSettings;
 
-/// The parameters that the caller fixes. The seed determines the rest.
+/// The parameters that the caller sets explicitly. The seed determines all other parameters.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SimulationOptions {
     /// The number of nodes, from 1 to 1,000.
@@ -33,7 +33,7 @@ pub struct SimulationOptions {
     pub has_client_caching: bool,
     /// Whether clients run only the transaction workload.
     pub has_transactions: bool,
-    /// The period whose events are reported.
+    /// The period of the run whose events are printed (`--trace`).
     pub trace: Option<crate::Trace>,
 }
 
@@ -66,7 +66,7 @@ pub(crate) struct RunPlan {
     pub(crate) repair_interval: Option<Micros>,
     /// The tombstone grace period. `None` disables tombstone GC.
     pub(crate) grace: Option<Micros>,
-    /// The time between two flushes, or `None` for no flushes.
+    /// The range of times between two `FLUSHDB` commands, or `None` if the run has no such flushes.
     pub(crate) flush_gap: Option<std::ops::Range<Micros>>,
     /// The possible durations of long node outages. Empty if there are none.
     pub(crate) outage_durations: Vec<Micros>,
@@ -101,8 +101,8 @@ pub(crate) struct RunPlan {
     pub(crate) fault_duration: std::ops::Range<Micros>,
 }
 
-/// The cluster sizes that a seed chooses from. Small sizes are favored, because in a small cluster every node
-/// is a replica of every key.
+/// The cluster sizes that a seed chooses from. Small sizes are favored: in a small cluster every node is a
+/// replica of every key, so every fault affects every key.
 const SIZES: [usize; 12] = [1, 2, 3, 3, 3, 4, 5, 5, 6, 8, 12, 20];
 
 /// Stores treat a collection as large if it has more elements than this, deleted ones included.
@@ -111,11 +111,11 @@ const LARGE_COLLECTION_THRESHOLD: usize = 3;
 /// In clusters with more nodes than this, idle workers do not check their links for stalls.
 const IDLE_TICKS_NODES_MAX: usize = 6;
 
-/// The minimum cluster size for a multi-day run. With fewer nodes, one outage stops all operations, and
-/// nothing is tested while it lasts.
+/// The minimum cluster size for a multi-day run. With fewer nodes, the outage of one node stops all
+/// operations, so nothing would be tested during that outage.
 const MULTI_DAY_NODES_MIN: usize = 3;
-/// The maximum duration of a fault: one hour more than the default `hint-window`. If faults grew longer with
-/// the length of the run, several would always overlap, and most operations would just be rejected.
+/// The maximum duration of a fault: one hour more than the default `hint-window`. Without this limit, the
+/// faults of a long run would be so long that several always overlap, and most operations would be rejected.
 const FAULT_DURATION_MAX: Micros = 4 * HOUR;
 
 /// The number of keys in a sparse plan: one with many keys, most of which are rarely accessed.
@@ -144,8 +144,7 @@ const RING_CHANGE_FAULTS: [FaultKind; 12] = [
     FaultKind::ClockDrifts,
     FaultKind::SlowDisks,
 ];
-/// The number of keys in a tombstone GC plan: so many that a deleted key is rarely rewritten in the grace
-/// period.
+/// The number of keys in a tombstone GC plan. With this many, few deleted keys are rewritten before GC.
 const TOMBSTONE_GC_KEYS: usize = 960;
 /// The database that is flushed periodically, in plans with flushes.
 pub(crate) const FLUSHED_DATABASE: u8 = 1;
@@ -294,8 +293,7 @@ impl RunPlan {
         }
     }
 
-    /// The plan of a run with ring transitions. No machine loses data, because the data loss checks assume a
-    /// fixed ring.
+    /// The plan of a run with ring transitions. No node loses data: the data loss checks need a fixed ring.
     pub(crate) fn for_ring_changes(seed: u64, options: SimulationOptions) -> RunPlan {
         let mut random = Random::new(mix(seed ^ 0x7269_6e67));
         let nodes = options.nodes.unwrap_or_else(|| random.pick(&[4, 5, 5, 6, 8]));
@@ -331,8 +329,7 @@ impl RunPlan {
         }
     }
 
-    /// The plan of a run with transactions. Half of these runs combine many faults under STRICT, where every
-    /// guarantee must hold.
+    /// The plan of a run with transactions. Half of these runs combine many faults with STRICT quorums.
     pub(crate) fn for_transactions(seed: u64, options: SimulationOptions) -> RunPlan {
         let mut random = Random::new(mix(seed ^ 0x7472_616e));
         let nodes = options.nodes.unwrap_or_else(|| random.pick(&[1, 2, 3, 3, 3, 3, 3, 4, 5, 5, 5, 6]));
@@ -341,8 +338,8 @@ impl RunPlan {
         let settings = |quorum_mode, has_latency_bound| {
             let is_serializable =
                 has_latency_bound || quorum_mode == QuorumMode::Strict || nodes <= replication_factor;
-            // With one of two nodes down there is no majority, and a transaction in flight waits for its
-            // timeout.
+            // A cluster of two nodes has no latency bound: if one node is down, there is no majority, so a
+            // transaction in flight waits until it times out.
             let has_latency_bound = has_latency_bound && nodes != 2;
             Some(TransactionSettings { quorum_mode, is_serializable, has_latency_bound })
         };
@@ -360,8 +357,7 @@ impl RunPlan {
             ..plan
         };
         match random.below(100) {
-            // One node at a time is killed or paused, on a good network. Each node recovers before the next
-            // one fails.
+            // The network is good. Nodes are killed or paused, but each recovers before the next one fails.
             0..30 => RunPlan {
                 transactions: settings(random.pick(&[QuorumMode::Strict, QuorumMode::Sloppy]), true),
                 faults: faults(&mut random, &[FaultKind::Kills, FaultKind::Pauses]),
@@ -383,7 +379,7 @@ impl RunPlan {
                 ..plan
             },
             roll => {
-                // Unless every write is synced, a power failure may lose what was acknowledged.
+                // Power and sync failures would lose acknowledged writes unless every write is synced.
                 let is_allowed = |kind: &FaultKind| match kind {
                     FaultKind::PowerLosses | FaultKind::SyncFailures => plan.fsync == FsyncPolicy::Always,
                     FaultKind::ClockStorms | FaultKind::DiskLosses => false,
@@ -407,7 +403,7 @@ impl RunPlan {
         }
     }
 
-    /// The plan of [`crate::split`]: `nodes` nodes, many keys, everything at SLOPPY QUORUM.
+    /// The plan of [`crate::split`]. It has many keys, and all operations are at SLOPPY QUORUM.
     pub(crate) fn for_split(seed: u64, nodes: usize) -> RunPlan {
         let kinds = [
             KeyKind::Register,
@@ -428,7 +424,7 @@ impl RunPlan {
         }
     }
 
-    /// The plan of [`crate::grow`]: `nodes` nodes, a sixth of which are not yet ring owners.
+    /// The plan of [`crate::grow`], in which a sixth of the nodes are not ring owners at the start.
     pub(crate) fn for_grow(seed: u64, nodes: usize) -> RunPlan {
         RunPlan {
             owners: nodes - nodes / 6,
@@ -444,7 +440,7 @@ impl RunPlan {
         }
     }
 
-    /// The plan of [`crate::freeze`]: `nodes` nodes, with mostly counters and other read-modify-writes.
+    /// The plan of [`crate::freeze`]. Most of its writes are increments or other read-modify-writes.
     pub(crate) fn for_freeze(seed: u64, nodes: usize) -> RunPlan {
         let kinds = [
             KeyKind::Register,
@@ -463,9 +459,8 @@ impl RunPlan {
         }
     }
 
-    /// The plan of [`crate::crash`]: `nodes` nodes, with strings and counters. There is no packet loss and no
-    /// slow commit, so each write reaches its third replica before the two nodes that acknowledged it can be
-    /// killed.
+    /// The plan of [`crate::crash`], with strings and counters. It has no packet loss and no slow commits, so
+    /// each write reaches its third replica before the two nodes that acknowledged it can be killed.
     pub(crate) fn for_crash(seed: u64, nodes: usize) -> RunPlan {
         let kinds = [KeyKind::Register, KeyKind::Register, KeyKind::Register, KeyKind::Counter, KeyKind::Log];
         let plan = RunPlan::fault_free(seed, nodes, &kinds, CRASH_KEYS);
@@ -480,8 +475,7 @@ impl RunPlan {
         }
     }
 
-    /// A fault-free plan: `nodes` nodes on a good network, keys that cycle through `kinds`, and all
-    /// operations at SLOPPY QUORUM.
+    /// A fault-free plan: a good network, equally many keys of each of `kinds`, and only SLOPPY QUORUM.
     fn fault_free(seed: u64, nodes: usize, kinds: &[KeyKind], keys: usize) -> RunPlan {
         let plan =
             RunPlan::new(seed, SimulationOptions { nodes: Some(nodes), ..SimulationOptions::default() });
@@ -532,8 +526,8 @@ impl RunPlan {
     }
 }
 
-/// Chooses the time between flushes. It uses a separate generator, and disables flushes if a planted bug is
-/// enabled. Otherwise, flushes would alter the runs of the seeds that are known to catch each bug.
+/// Chooses the range of times between flushes, with a separate random generator. Runs with a planted bug get
+/// no flushes, because flushes would alter the runs of the seeds that are known to catch each bug.
 fn flush_gap(seed: u64, duration: Micros, options: SimulationOptions) -> Option<std::ops::Range<Micros>> {
     let mut random = Random::new(mix(seed ^ 0x666c_7573));
     let has_flushes = options.mutation.is_none() && random.chance(250);
@@ -553,7 +547,7 @@ fn good_network() -> NetworkConditions {
     }
 }
 
-/// Chooses the network conditions. With `has_unbounded_queues`, no message ever finds a send queue full.
+/// Chooses the network conditions. If `has_unbounded_queues` is set, send queues are never full.
 fn network_conditions(random: &mut Random, has_unbounded_queues: bool) -> NetworkConditions {
     let (latency, jitter) = random.pick(&[(50, 200), (100, 2 * MS), (5 * MS, 5 * MS), (20 * MS, 60 * MS)]);
     NetworkConditions {
@@ -567,7 +561,7 @@ fn network_conditions(random: &mut Random, has_unbounded_queues: bool) -> Networ
     }
 }
 
-/// A few keys of every kind, so that operations contend on them.
+/// Keys of every kind. There are only a few of each kind, so that operations contend for them.
 fn keys(random: &mut Random) -> Vec<Key> {
     let kinds = KeyKind::ALL.into_iter().flat_map(|kind| {
         let count = random.within(1..5) as usize;
@@ -577,8 +571,8 @@ fn keys(random: &mut Random) -> Vec<Key> {
     kinds.into_iter().enumerate().map(|(index, kind)| Key::new(index, kind)).collect()
 }
 
-/// Many keys, so that most are not written again after the faults end. Their replicas then have to converge
-/// through hints, and not through a later write.
+/// The keys of a sparse plan. There are so many that most are not written again after the faults end. Their
+/// replicas then have to converge through hints, and not through a later write.
 fn sparse_keys() -> Vec<Key> {
     (0..SPARSE_KEYS).map(|index| Key::new(index, KeyKind::Register)).collect()
 }

@@ -35,7 +35,7 @@ impl<E> Queue<E> {
         Queue { now: 0, sequence: 0, heap: BinaryHeap::new(), hash: 0 }
     }
 
-    /// The current virtual time: that of the last dequeued event.
+    /// The current virtual time. Only [`Queue::next_until`] advances it.
     pub(crate) fn now(&self) -> Micros {
         self.now
     }
@@ -45,7 +45,7 @@ impl<E> Queue<E> {
         self.at(self.now.saturating_add(delay), event);
     }
 
-    /// Schedules `event` at `at`, or now if that time has passed.
+    /// Schedules `event` for the time `at`, or for the current time if `at` has already passed.
     pub(crate) fn at(&mut self, at: Micros, event: E) {
         self.sequence += 1;
         self.heap.push(Scheduled { at: at.max(self.now), sequence: self.sequence, event: Box::new(event) });

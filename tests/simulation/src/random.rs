@@ -1,4 +1,4 @@
-//! Seeded randomness.
+//! The simulation's random number generator, whose output is determined by a seed.
 
 use std::ops::Range;
 
@@ -15,25 +15,25 @@ impl Random {
         self.0.u64(..)
     }
 
-    /// A number below `bound`, or 0 if `bound` is 0.
+    /// A random number below `bound`, or 0 if `bound` is 0.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         self.0.u64(..bound.max(1))
     }
 
-    /// A number in `range`, or its start if it is empty.
+    /// A random number in `range`, or the start of the range if the range is empty.
     pub(crate) fn within(&mut self, range: Range<u64>) -> u64 {
         range.start + self.below(range.end.saturating_sub(range.start))
     }
 
-    /// A log-uniform number in `range`: a value between 10 and 20 is as likely as one between 1,000 and
-    /// 2,000.
+    /// A random number in `range`, with a log-uniform distribution: a value between 10 and 20 is as likely as
+    /// one between 1,000 and 2,000.
     pub(crate) fn log_uniform(&mut self, range: Range<u64>) -> u64 {
         let doublings = u64::from((range.end / range.start.max(1)).max(1).ilog2()) + 1;
         let low = range.start.max(1) << self.below(doublings);
         self.within(low..(low * 2).min(range.end)).clamp(range.start, range.end)
     }
 
-    /// An index below `length`.
+    /// A random index below `length`.
     pub(crate) fn index(&mut self, length: usize) -> usize {
         self.below(length as u64) as usize
     }

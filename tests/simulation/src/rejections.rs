@@ -55,9 +55,10 @@ impl fmt::Display for RejectionCounts {
         let RejectionCounts { stopped, clock_unverified, store_failed, strict, sloppy, overloaded } = self;
         write!(
             f,
-            "rejected operations: {stopped} on stopped nodes, {clock_unverified} on nodes that had not yet \
-             verified their clock, {store_failed} on nodes with a failed disk, {strict} under STRICT and \
-             {sloppy} under SLOPPY because too few nodes were alive, {overloaded} on overloaded nodes"
+            "rejected operations: {stopped} on stopped nodes, {clock_unverified} on nodes that had not \
+             yet verified their clock, {store_failed} on nodes with a failed disk, {strict} \
+             under STRICT and {sloppy} under SLOPPY because too few nodes were alive, \
+             {overloaded} on overloaded nodes"
         )
     }
 }

@@ -36,25 +36,25 @@ pub struct SimulationReport {
     pub lost_in_crashes: u64,
     /// Operations whose clients stopped waiting for the reply.
     pub abandoned: u64,
-    /// Versions assigned.
+    /// Rows that were created, each with a newly assigned version.
     pub versions_assigned: u64,
-    /// Batches committed.
+    /// Write batches that stores committed.
     pub commits: u64,
     /// Faults injected.
     pub faults_injected: u64,
     /// Process crashes.
     pub crashes: u64,
-    /// Batches lost in power failures.
+    /// Write batches that were lost in power failures.
     pub batches_lost: u64,
     /// Disks that were replaced by empty ones.
     pub disks_lost: u64,
     /// Stores that stopped accepting writes because their disk failed.
     pub stores_failed: u64,
-    /// Messages that were rejected because their sender's clock was too far ahead. The count also includes
-    /// messages that were rejected because their sender was an expired member.
+    /// Messages that were rejected because their sender's clock was too far ahead, or because their sender
+    /// was an expired member.
     pub clock_rejections: u64,
-    /// Acknowledged writes that were superseded by an earlier write, because some clock was further ahead
-    /// than allowed.
+    /// Acknowledged writes that lost to an earlier write. The earlier write had the greater version, because
+    /// some clock was further ahead than allowed.
     pub superseded_writes: u64,
     /// The number of times that a node used a wrong time although most clocks were correct. This happens if a
     /// node starts with a wrong clock and reaches too few peers to notice.
@@ -119,6 +119,7 @@ impl SimulationReport {
         }
     }
 
+    /// Copies the statistics that other parts of the simulation have collected. Call it at the end of a run.
     pub(crate) fn finish(&mut self, env: &Env, checkers: &Checkers, faults_injected: u64) {
         self.superseded_writes = checkers.superseded_writes;
         self.hash = env.queue.hash();
@@ -209,8 +210,8 @@ impl fmt::Display for SimulationReport {
             let retries = self.transaction_retries;
             writeln!(
                 f,
-                "transactions: {committed} committed, {rejected} rejected, {in_doubt} with an unknown \
-                 outcome; {retries} retries"
+                "transactions: {committed} committed, {rejected} rejected, {in_doubt} with an \
+                 unknown outcome; {retries} retries"
             )?;
         }
         writeln!(

@@ -17,7 +17,7 @@ use crate::world::World;
 /// How long a ring transition may take after all faults have ended. It is long because each step of the
 /// transition may wait for unresponsive nodes for a while before it proceeds without them.
 const TRANSITION_TIME_MAX: Micros = 10 * MINUTE;
-/// The time between two operator requests.
+/// The range of times between two requests for a ring change.
 const REQUEST_GAP: std::ops::Range<Micros> = 5 * SECOND..60 * SECOND;
 
 impl World {
@@ -56,7 +56,7 @@ impl World {
         if !self.plan.has_ring_changes {
             return Ok(());
         }
-        // Wait until all nodes are running.
+        // Give the nodes that were down enough time to restart.
         self.run_until(self.env.queue.now() + 5 * SECOND)?;
         let nodes = self.plan.nodes;
         let version = Version { hlc: Hlc::from_millis(true_time_ms(self.env.queue.now())), node: u64::MAX };
@@ -112,7 +112,7 @@ impl World {
         other.map(|(index, _)| format!("node {index} uses a different ring plan"))
     }
 
-    /// Sends the topology of node `owner` to `peer`, as the server does on each new connection. `owner` is
+    /// Sends the topology of node `sender` to `peer`, as the server does on each new connection. `sender` is
     /// the node that has just opened the link between the two.
     pub(crate) fn send_topology(&mut self, owner: usize, peer: usize) {
         let Some(Process { topology, .. }) = &self.nodes[owner].process else { return };

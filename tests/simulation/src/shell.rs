@@ -31,8 +31,8 @@ const COMMIT_TIME_MAX: Micros = 5 * SECOND;
 /// The shell of one worker's coordinator. A new one is built for each call into the coordinator.
 pub(crate) struct SimShell<'a> {
     pub(crate) address: WorkerAddress,
-    /// The node's count of starts and stops. Events carry it, so that those of an earlier process can be
-    /// ignored.
+    /// How many times the node has started or stopped. Each event carries this number, so that the events of
+    /// an earlier process can be ignored.
     pub(crate) generation: u32,
     /// The highest wall-clock time that the node has used so far, in Unix milliseconds.
     pub(crate) latest_wall_ms: u64,
@@ -41,7 +41,9 @@ pub(crate) struct SimShell<'a> {
     pub(crate) locks: &'a mut Locks,
     /// How the enabled planted bug (a deliberate defect that tests the checkers) distorts the store.
     pub(crate) distortion: &'a mut Distortion,
+    /// The batch that this worker will commit next, and the operations that wait for that commit.
     pub(crate) pending: &'a mut PendingCommit,
+    /// The factor by which all disk latencies are multiplied.
     pub(crate) disk_slowdown: u64,
     /// The version of the last row that the coordinator created or repaired during the current call.
     pub(crate) last_version: Option<Version>,
@@ -73,9 +75,9 @@ impl SimShell<'_> {
         self.env.receipts.record_stored(self.address.node, [row], self.env.queue.now());
     }
 
-    /// Whether the store declines a read of `key`, because the key holds a large collection that is not
-    /// cached and the reader has asked to avoid slow loads. If so, loads the collection into the row cache
-    /// for later reads.
+    /// Declines a read of `key` if the key holds a large collection that is not cached, and the reader has
+    /// asked not to wait for a slow load. In that case, loads the collection into the row cache for later
+    /// reads. Returns whether the read was declined.
     pub(crate) fn is_too_large(&mut self, key: KeyRef<'_>) -> bool {
         let is_too_large = key.projection == Projection::WholeIfReady
             && matches!(self.store.read_unless_large(key, true), Ok(None));
@@ -97,7 +99,7 @@ impl SimShell<'_> {
         }
     }
 
-    /// Records an operation that waits for a row of the batch.
+    /// Registers `waiter` to be notified once the current batch, which contains `row`, has been committed.
     fn add_waiter(&mut self, waiter: CommitWaiter, row: &Row<'_>) {
         self.env.journal.record_stored(row);
         self.pending.row_ids.push((row.key.hash64(), row.version));
@@ -107,9 +109,9 @@ impl SimShell<'_> {
         }
     }
 
-    /// Handles a row that this node sends or stores as a coordinator: adds it to the *journal*, the checkers'
-    /// list of all rows ever created. The row is either new, or part of a repair and therefore already in the
-    /// journal.
+    /// Reports a row that this node sends or stores as a coordinator to the *journal*, which is the checkers'
+    /// list of all rows ever created. A new row is added to the journal. A row that is sent as a repair is
+    /// already in it.
     fn record_coordinated(&mut self, row: &Row<'_>) {
         self.last_version = Some(row.version);
         if row.version.node == node_id(self.address.node).0 {
@@ -132,6 +134,7 @@ impl Shell for SimShell<'_> {
         {
             self.env.handoff.record_hint_request(pending_hint);
         }
+        // An enabled planted bug may alter or drop the message, or store the message's rows too early.
         let distorted;
         let message = match (message, self.env.mutation) {
             (

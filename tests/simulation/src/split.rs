@@ -1,5 +1,6 @@
-//! The `--split` scenario: a cluster is partitioned in half, with load at SLOPPY QUORUM on both sides. Both
-//! halves keep serving. After the partition ends, all replicas converge and no hint remains.
+//! The `--split` scenario: a cluster is partitioned in half, while clients in both halves send requests at
+//! SLOPPY QUORUM. Both halves must keep serving. After the partition ends, all replicas must converge, and no
+//! hint may remain.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -90,8 +91,8 @@ pub fn split(seed: u64, nodes: usize) -> Result<SplitReport, SeedFailure> {
         }
     }
     let written_by_both = writes.values().filter(|[a, b]| !a.is_empty() && !b.is_empty());
-    // The half whose newest write is older loses all its writes, including those that it had overwritten
-    // itself.
+    // For each key, the half that did not write last loses. All of its writes to the key count as discarded,
+    // including those that the same half had already overwritten.
     let discarded_count =
         |[a, b]: &[Vec<Version>; 2]| if a.iter().max() < b.iter().max() { a.len() } else { b.len() };
     Ok(SplitReport {

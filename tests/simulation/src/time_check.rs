@@ -18,7 +18,7 @@ const TIME_ERROR_MS_MAX: u64 = 1_200;
 /// How often a node's time is checked.
 const CHECK_INTERVAL: Micros = SECOND;
 
-/// The state of the time check for one process.
+/// The state that [`Node::check_time`] keeps for one process.
 #[derive(Default)]
 pub(crate) struct TimeCheck {
     checked_at: Option<Micros>,

@@ -33,9 +33,9 @@ use crate::world::World;
 /// Every operation has a unique number, its *tag*. This bit is set in the tags of the transaction workload,
 /// to distinguish its operations from those of the other workloads.
 const TRANSACTION_TAG_BIT: u64 = 1 << 60;
-/// A tag encodes a transaction ID, a retry count and a key index. In the tag of a transaction's read, the key
-/// index identifies the key that is read. In the tag of a commit or of a single-key command, the key index is
-/// this constant.
+/// The key index in the tag of a commit or of a single-key command. A tag encodes a transaction ID, a retry
+/// count and a key index, but only a transaction's reads need the key index, to identify the key that was
+/// read.
 const COMMIT_KEY_INDEX: u64 = 0xff;
 /// The transaction ID in the tag of an operation that only releases locks, after a transaction has used up
 /// all its attempts.
@@ -86,7 +86,7 @@ struct Attempt {
     /// or at ONE.
     reads_at_quorum: bool,
     started_at: Micros,
-    /// When the last commit started.
+    /// When the most recent attempt to commit started. For a single-key command, when the command started.
     commit_started_at: Option<Micros>,
     /// The ID under which the locks of the previous, aborted attempt stay reserved for the next attempt.
     held_locks: Option<RequestId>,
@@ -178,10 +178,10 @@ impl World {
         });
     }
 
-    /// Each account has a *ledger*, which lists its transfers. This function examines the recent transfers to
-    /// or from `account` whose outcome the checker does not know yet. If some replica already has such a
-    /// transfer in the ledger of the other account, the transfer is marked as visible: a read of the ledger
-    /// of `account` must then return it too.
+    /// Prepares the checker for a read of the *ledger* of `account`, which lists the account's transfers.
+    /// Examines the recent transfers to or from `account` whose outcome the checker does not know yet. If
+    /// some replica already has such a transfer in the ledger of the transfer's other account, the transfer
+    /// is marked as visible, which means that the read must return it too.
     fn find_visible_transfers(&mut self, account: usize) {
         let now = self.env.queue.now();
         for (id, account) in
@@ -430,7 +430,7 @@ impl World {
         self.env.queue.after(delay, Event::ClientStep { client });
     }
 
-    /// Ends the transactions of a stopped node. Those that were committing have an unknown outcome.
+    /// Ends the transactions of a stopped node. A transaction that was committing has an unknown outcome.
     pub(crate) fn end_transactions_on_node(&mut self, node: usize) {
         let on_node = |(id, attempt): (&u64, &Attempt)| (attempt.node == node).then_some(*id);
         let lost: Vec<u64> = self.transactions.in_progress.iter().filter_map(on_node).collect();

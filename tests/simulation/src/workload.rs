@@ -45,8 +45,8 @@ fn plan_operation(random: &mut Random, plan: &RunPlan) -> PlannedOperation {
 }
 
 /// Whether `key` is a *sequence*: a counter that is incremented only in STRICT mode at QUORUM or ALL, so that
-/// no two increments may return the same number. Every counter with an odd key index is a sequence, except in
-/// scenarios that run all operations at QUORUM (`is_quorum_only`).
+/// each increment must return a different number. Every counter with an odd key index is a sequence, except
+/// in scenarios that run all operations at QUORUM (`is_quorum_only`).
 fn is_sequence(key: usize, plan: &RunPlan) -> bool {
     plan.keys[key].kind == KeyKind::Counter && key % 2 == 1 && !plan.is_quorum_only
 }

@@ -208,7 +208,7 @@ impl World {
         Err(format!("livelock: {events} events in one simulated second"))
     }
 
-    /// Records the error in `verdict`, if any, as a violation. Only the first violation is kept.
+    /// If `verdict` is an error, records it as a violation. Only the first violation is kept.
     pub(crate) fn record_if_violation(&mut self, verdict: Result<(), String>) {
         if let Err(message) = verdict {
             self.violation.get_or_insert(message);
@@ -290,7 +290,8 @@ impl World {
         self.nodes[peer].step(&mut self.env, worker, |core, _, _| core.link_closed(id));
     }
 
-    /// Tries to connect `link`, and schedules another attempt if that fails.
+    /// Tries to connect `link` from its *owner* (the worker that sends requests on it) to its peer. Schedules
+    /// another attempt if that fails.
     fn dial(&mut self, link: LinkIndex) {
         let (owner, peer) = (link.owner(self.plan.nodes), link.peer(self.plan.nodes));
         if self.nodes[owner.node].process.is_none() || self.env.network.is_open(link) {
@@ -324,8 +325,8 @@ impl World {
         self.check_disk(node);
     }
 
-    /// Runs store maintenance, and if the node's disk has just failed, schedules an event in which a
-    /// simulated operator repairs the disk.
+    /// Runs the maintenance tasks of the node's store. If the node's disk has just failed, also schedules an
+    /// event in which a simulated operator repairs the disk.
     fn check_disk(&mut self, node: usize) {
         self.nodes[node].maintain_store(&mut self.env);
         let is_new_failure = self.nodes[node].is_poisoned()
@@ -337,7 +338,7 @@ impl World {
         }
     }
 
-    /// Crashes the process of `node`. Its peers detect the crash within `detection_time_max`.
+    /// Stops the process of `node` abruptly, as in a crash. Its peers notice within `detection_time_max`.
     pub(crate) fn stop_node(&mut self, node: usize, detection_time_max: Micros) {
         if self.nodes[node].process.is_none() {
             return;

@@ -103,7 +103,8 @@ fn assert_caught(is_chosen: impl Fn(Mutation) -> bool) {
         // keys to have different replicas.
         let nodes = match mutation {
             Mutation::ReadsDoNotWait => Some(8),
-            // The fewer nodes there are, the more often a stalled link leads to a key's primary.
+            // This bug needs a failover. In a small cluster, a link that stalls is more likely to be a link
+            // to a key's primary.
             Mutation::OldPrimaryAccepted => Some(3),
             _ => None,
         };

@@ -1,5 +1,5 @@
-//! Runs the simulation with a fixed set of random seeds. These runs must pass on every Git commit. Also
-//! checks that the same seed always produces the same run.
+//! Runs the simulation with a fixed set of random seeds, all of which must pass. Also checks that the same
+//! seed always produces the same run. The tests that take long run only in `make nightly`.
 
 use std::ops::Range;
 
@@ -39,14 +39,14 @@ fn simulations_with_two_hundred_different_seeds_pass() {
 }
 
 #[test]
-fn the_same_seed_produces_the_same_trace() {
+fn the_same_seed_produces_the_same_events() {
     let hash = |seed| run_seed(seed, SimulationOptions::default()).map(|report| report.hash);
     let hash_pairs: Vec<_> = (300..330).map(|seed| (hash(seed), hash(seed))).collect();
     assert!(hash_pairs.iter().all(|(first, second)| first == second && first.is_ok()), "{hash_pairs:?}");
     let mut hashes: Vec<u64> = hash_pairs.into_iter().flat_map(|(first, _)| first).collect();
     hashes.sort_unstable();
     hashes.dedup();
-    assert_eq!(hashes.len(), 30, "different seeds must produce traces with different hashes");
+    assert_eq!(hashes.len(), 30, "different seeds must produce different event hashes");
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn run_tombstone_gc(seeds: Range<u64>) {
 
 /// Nodes keep joining, leaving and changing their number of vnodes.
 #[test]
-fn nothing_is_lost_while_the_ring_changes() {
+fn no_acknowledged_write_is_lost_while_the_ring_changes() {
     let options = SimulationOptions { has_ring_changes: true, ..SimulationOptions::default() };
     let report = expect_pass(run_seeds(0..12, options, THREADS, |_, _| ()), options);
     println!("{report}");
@@ -131,7 +131,7 @@ fn simulations_of_a_cluster_of_100_nodes_pass() {
 }
 
 #[test]
-fn a_frozen_node_or_link_delays_operations_on_other_nodes_by_about_a_second() {
+fn a_frozen_node_or_link_delays_operations_on_other_nodes_by_less_than_one_and_a_half_seconds() {
     for (seed, nodes) in (0..12).zip([3, 3, 5, 4].into_iter().cycle()) {
         let report =
             freeze(seed, nodes).unwrap_or_else(|failure| panic!("seed {seed} failed: {}", failure.message));
@@ -155,7 +155,7 @@ fn reads_see_acknowledged_writes_while_nodes_crash_two_at_a_time() {
         assert!(report.crashes >= 5, "{report}");
         (stale_reads, reads) = (stale_reads + report.stale_reads, reads + report.reads);
     }
-    assert!(reads > 50_000 && stale_reads == 0, "{stale_reads} of {reads}");
+    assert!(reads > 50_000 && stale_reads == 0, "{stale_reads} of {reads} reads were stale");
 }
 
 #[test]

@@ -12,8 +12,9 @@ use super::*;
 
 /// One millisecond, in microseconds.
 const MS: i64 = 1_000;
+/// One hour, in microseconds.
 const HOUR: i64 = 3_600 * 1_000 * MS;
-/// The reading of a correct clock when the monotonic clock is zero.
+/// The reading of a correct wall clock when the monotonic clock is zero, in microseconds.
 const EPOCH: i64 = 1_700_000_000 * 1_000 * MS;
 /// The allowed drift.
 const DRIFT_MS: u64 = 500;
@@ -44,7 +45,7 @@ impl Harness {
     }
 
     /// Simulates a reply from peer `id` after a round trip of 1 ms. The peer's wall clock is off by
-    /// `wall_offset`. Its cluster time, if it has one, is off by `time_offset`.
+    /// `wall_offset`. Its cluster time, if it has one, is off by `cluster_time_offset`.
     fn receive_reading(&mut self, id: u64, wall_offset: i64, time_offset: Option<i64>) {
         let sent_at = self.now;
         self.now.0 += 500;
@@ -57,8 +58,8 @@ impl Harness {
         self.now = self.now.plus_millis(ms);
     }
 
-    /// Runs a vote with the local wall clock offset by `wall_offset`. Returns the cluster time's offset in
-    /// microseconds, and the state.
+    /// Runs a round of voting in which the local wall clock is off by `wall_offset`. Returns by how much the
+    /// resulting cluster time is off, and the state of the local wall clock.
     fn run_round(&mut self, wall_offset: i64) -> (i64, ClockState) {
         let wall_us = self.reading(wall_offset, None).wall_us;
         let verdict = self.agreement.run_round(self.now, wall_us, self.hlc, &self.members);
@@ -77,8 +78,8 @@ impl Harness {
     }
 }
 
-/// Whether `time_offset` equals `expected`, allowing for the error of a clock measurement that had a round
-/// trip of 1 ms and is a few seconds old.
+/// Whether `cluster_time_offset` equals `expected`, allowing for the error of a clock measurement that had a
+/// round trip of 1 ms and is a few seconds old.
 fn is_close(time_offset: i64, expected: i64) -> bool {
     time_offset.abs_diff(expected) <= 20_000
 }
@@ -164,13 +165,13 @@ fn two_wrong_clocks_in_a_minority_partition_do_not_move_the_cluster_time() {
     assert_eq!(harness.run_round(HOUR), (0, ClockState::Unconfirmed));
     assert_eq!(harness.run_round(-MS), (-MS, ClockState::Agreed));
     // Nodes 2 and 3 are now both wrong. They are two of the three members that have voted, but only two of
-    // all five, so they do not move the time either.
+    // all five, so they still do not move the cluster time.
     harness.receive_reading(3, HOUR, Some(0));
     assert_eq!(harness.run_round(-MS), (-MS, ClockState::Agreed));
     let (time_offset, state) = harness.run_round(-HOUR);
     assert!(is_close(time_offset, -MS) && state == ClockState::Outvoted, "{time_offset}");
-    // The two wrong clocks do not move the time of a starting node either, provided that nodes 2 and 3 report
-    // a correct cluster time.
+    // The two wrong clocks do not move the cluster time of a starting node either, provided that nodes 2 and
+    // 3 report a correct cluster time.
     let mut starting = Harness::new(5);
     starting.receive_reading(2, HOUR, Some(0));
     starting.receive_reading(3, HOUR, Some(0));
@@ -188,7 +189,8 @@ fn a_clock_that_jumps_is_outvoted_even_in_a_two_node_cluster() {
     wrong.establish_time();
     let (time_offset, state) = wrong.run_round(HOUR);
     assert!(is_close(time_offset, 0) && state == ClockState::Outvoted);
-    // After a restart the node cannot detect the jump from its own clocks, but its peer has a cluster time.
+    // A restarted node has no previous cluster time that would reveal the jump, so it relies on the cluster
+    // time of its peer.
     let mut restarted = Harness::new(2);
     restarted.receive_reading(2, 0, Some(0));
     let (time_offset, state) = restarted.run_round(HOUR);
@@ -279,10 +281,12 @@ fn the_least_recently_probed_peers_are_probed_first() {
 }
 
 #[test]
-fn unsolicited_and_slow_responses_are_ignored() {
+fn replies_with_an_impossible_send_time_or_a_long_round_trip_are_ignored() {
     let mut harness = Harness::new(2);
     let reading = harness.reading(HOUR, None);
     let now = harness.now;
+    // Three invalid replies: one arrives before its probe was sent, one answers a probe from before the
+    // process started, and one has a round trip that is longer than the allowed drift.
     for (sent_at, received_at) in
         [(now.plus_millis(1), now), (MonoMicros(1), now), (now, now.plus_millis(501))]
     {
@@ -291,6 +295,7 @@ fn unsolicited_and_slow_responses_are_ignored() {
     assert!(harness.agreement.skews(now, 0).is_empty());
     harness.agreement.record_response(NodeId(2), now, now.plus_millis(499), reading, Hlc::ZERO);
     assert_eq!(harness.agreement.skews(now, 0).len(), 1);
+    // A reply with extreme values must not cause an overflow.
     harness.agreement.record_response(
         NodeId(2),
         now,

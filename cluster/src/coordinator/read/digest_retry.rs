@@ -1,11 +1,11 @@
 //! Digest retries: if the replicas return different digests for a large record, the read requests the digests
 //! a few more times before it fetches the records.
 //!
-//! The copies of a large, frequently written collection almost always differ briefly, so without retries
-//! nearly every read would fetch the whole collection. Usually the missing rows are already on their way to
-//! the replica, although a slow disk may delay them. The read therefore keeps requesting digests for as long
-//! as they change, first without delay and then with a short pause between retries. If the digests stop
-//! changing but still differ, the records have really diverged.
+//! At almost any moment, the copies of a large, frequently written collection differ by a few recent rows.
+//! Without retries, nearly every read would therefore fetch the whole collection. Usually the missing rows
+//! are already on their way to the replica that lacks them, although a slow disk may delay them. The read
+//! therefore keeps requesting digests for as long as they change, first without delay and then with a short
+//! pause between retries. If the digests stop changing but still differ, the records have really diverged.
 
 use gyre_storage::Elements;
 
@@ -30,13 +30,14 @@ pub(super) struct DigestRetries {
     pub(super) is_due: bool,
     /// When the last pause began.
     paused_at: Option<MonoMicros>,
-    /// Each replica's most recent digest, as recorded by `record_digests` at the end of a pause.
+    /// Each replica's most recent digest, as saved by `save_digests` at the end of a pause.
     digests: [Option<u64>; PREFERENCE_LIST_LEN_MAX],
 }
 
 impl ReadRound {
     /// Requests the digests from all replicas again if a retry is due. Returns `true` if the read should keep
-    /// waiting for matching digests, and `false` if it should fetch the records.
+    /// waiting for matching digests, and `false` if it should fetch the records. Digests are retried only if
+    /// this node is a replica and its own record is large.
     pub(super) fn retry_digests(&mut self, cx: &mut Context<'_>) -> bool {
         let large_bytes = cx.env.config.large_bytes;
         let is_large = |reply: &ReplicaReply| reply.record().is_some_and(|local| local.bytes() > large_bytes);
@@ -84,8 +85,8 @@ impl ReadRound {
         omitted_kinds.next().is_some_and(|first| omitted_kinds.any(|other| other != first))
     }
 
-    /// Records the digest of each replica that has replied. Returns whether the digest of any replica has
-    /// changed since it was last recorded. A different set of replicas may have replied each time, which does
+    /// Saves the digest of each replica that has replied. Returns whether the digest of any replica has
+    /// changed since it was last saved. A different set of replicas may have replied each time, which does
     /// not count as a change.
     fn record_digests(&mut self) -> bool {
         let mut has_changed = false;

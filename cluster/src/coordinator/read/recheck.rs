@@ -34,7 +34,8 @@ impl ReadRound {
             self.replies.iter().enumerate().filter(|(_, reply)| reply.record().is_some_and(lacks_rows));
         let lacking = lacking.fold(0, |mask, (index, _)| mask | bit(index));
         let read_early = lacking & self.replicas.live_owners() & !self.last_read_replica;
-        // A quorum that has every row also had the earlier writes when it was read.
+        // If each replica of a quorum has all rows of `merged`, no second read is needed: when those replicas
+        // were read, at least one of them also had each earlier write.
         let is_on_quorum = self.is_met(|reply| reply.record().is_some_and(|record| !lacks_rows(record)));
         if read_early == 0 || is_on_quorum {
             return Some(merged);
@@ -54,10 +55,10 @@ impl ReadRound {
 }
 
 /// The rows of `record` that `merged` lacks and that are older than the newest row of `merged`. For a
-/// counter, the result also includes the register row, even if that row is newer. `merged` may lack the value
-/// to which its increments were added, and the newer register row may have overwritten that value, so that no
-/// replica can supply it any more. A register row cannot introduce a gap, because it depends on no earlier
-/// row.
+/// counter, the result also includes the register row, even if that row is newer. The reason is that `merged`
+/// may lack the value to which its increments were added, and the newer register row may have overwritten
+/// that value, so that no replica can supply it any more. A register row cannot introduce a gap, because it
+/// depends on no earlier row.
 fn preceding_rows(record: &Record, merged: &Record, key: KeyRef<'_>) -> Record {
     let (newest, mut rows) = (merged.newest_version(), RecordBuilder::default());
     record

@@ -53,8 +53,8 @@ impl ReadRound {
         if reply.record().is_none() {
             *reply = ReplicaReply::Record(Record::ABSENT);
         }
-        // If the node is a fallback, store a hint so that the rows also reach the replica for which it stands
-        // in.
+        // If the node is a fallback, store a hint so that the rows also reach the replica that the fallback
+        // replaces.
         let newest = merged.newest_version();
         if self.replicas.is_fallback(index) && !cx.store_hint_on(node, self.replicas.owner(index), newest) {
             cx.shell.drop_hint(cx.key, newest);
@@ -62,7 +62,8 @@ impl ReadRound {
     }
 
     /// Checks the progress of the read repair, and returns `Some` once the read has ended. If a replica fails
-    /// during the repair, the rows are sent to a replica that has not replied to the read instead.
+    /// during the repair, another one takes its place: the rows are sent to a replica that has not replied to
+    /// the read.
     pub(super) fn advance_repair(&mut self, cx: &mut Context<'_>) -> Option<Result<Record, Failure>> {
         loop {
             let ReadPhase::Repair { merged } = &self.phase else { return None };
@@ -114,6 +115,7 @@ const PATCH_THRESHOLD_BYTES: usize = 1 << 20;
 /// Stores all of `rows` locally. The rows of one event-loop iteration are committed together or in order, so
 /// only the last row carries `ticket`: if it was committed, all of them were.
 pub(crate) fn apply_rows(shell: &mut dyn Shell, ticket: Ticket, key: KeyRef<'_>, rows: &Record) {
+    // The first condition is false for short key names, so their rows need not be counted.
     if repeated_name_bytes(key.key, 1) > 0
         && rows.elements().is_some_and(|elements| {
             repeated_name_bytes(key.key, elements.rows().count()) > PATCH_THRESHOLD_BYTES

@@ -3,7 +3,7 @@
 //!
 //! The primary computes the row from its local record and proposes it to the other replicas, the *acceptors*.
 //! An acceptor [accepts](crate::coordinator::cas_replica) the row if it has the same record as the primary.
-//! The row is decided once a majority, including the primary, has accepted it: that majority intersects the
+//! The row is *decided* once a majority, including the primary, has accepted it: that majority intersects the
 //! quorum of every other acknowledged write of the key. Only then does the primary store the row and send it
 //! to the replicas that reported a conflict.
 //!
@@ -11,10 +11,10 @@
 //!   CAS takes a single round trip.
 //! - **If several acceptors are needed**, with more replicas or during a ring transition, the CAS is a
 //!   two-phase commit. The acceptors prepare the row, and store it in a second round trip once a majority has
-//!   prepared. If an acceptor has timed out and dropped the row by then, the client learns that the outcome
-//!   is unknown.
+//!   prepared. If an acceptor has stopped waiting for the decision and has dropped the row by then, the
+//!   client learns that the outcome is unknown.
 //!
-//! If the acceptors reject the row, so that it gets no majority, no replica has stored it. The primary then
+//! If so many acceptors reject the row that no majority is possible, no replica stores it. The primary then
 //! unlocks the key, performs a normal read, whose read repair makes the replicas converge, and retries.
 //!
 //! A concurrent blind write that the primary has not seen may have an older version than the RMW's row, and
@@ -112,7 +112,7 @@ pub(super) struct CasRound {
     /// The index of each replica that has prepared the row, and the ID that the replica has assigned to the
     /// prepared row.
     prepared: Vec<(usize, RequestId)>,
-    /// Tracks the majority of replicas that have accepted and stored the row.
+    /// Tracks which replicas have accepted and stored the row, and whether they form a majority.
     accepted: Quorum,
     /// Whether the acceptors first prepare the row, and store it only after it has been decided.
     is_two_phase: bool,
@@ -121,7 +121,7 @@ pub(super) struct CasRound {
     is_in_doubt: bool,
 }
 
-/// The state of a proposal.
+/// How far a CAS has progressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CasProgress {
     Pending,
@@ -138,7 +138,7 @@ pub(super) enum CasProgress {
 
 impl CasRound {
     /// Proposes `row`, computed from `record`, to the `acceptors`. `requested_at` is the time at which the
-    /// RMW was requested.
+    /// RMW was requested. `write` tracks the acknowledgments that the client's consistency level requires.
     pub(super) fn send(
         cx: &mut Context<'_>,
         write: &mut WriteRound,

@@ -30,8 +30,8 @@ impl Operation for RmwOp {
         if let Content::CasPrepared(prepared_id) = response.content
             && response.round != self.round
         {
-            // The tag in the reply (`round`) shows that the replica has prepared the row of an earlier
-            // attempt, which has already ended. Tell the replica to abort that row.
+            // The reply carries an earlier round number, so the replica has prepared the row of an attempt
+            // that has already ended. Tell the replica to abort that row.
             cx.send(
                 response.from,
                 &Message::CasDecision { request: RequestId::NONE, prepared_id, is_commit: false },

@@ -13,9 +13,9 @@ use crate::message::Message;
 use crate::outcome::Failure;
 
 impl RmwOp {
-    /// Fences the former primary, so that from now on no replica accepts the row that it may have proposed
-    /// for this RMW. Links deliver messages in order, so the read that follows sees any row that was accepted
-    /// earlier.
+    /// Fences the former primary, so that from now on no replica accepts a row that the former primary has
+    /// proposed for this RMW. Links deliver messages in order, so the read that follows sees any row that was
+    /// accepted earlier.
     pub(super) fn fence_former_primary(&self, cx: &mut Context<'_>) {
         let Some(Failover { requested_at, .. }) = self.failed_over.filter(|_| self.newest_read.is_none())
         else {
@@ -33,13 +33,14 @@ impl RmwOp {
     /// `None` if repeating the command is unsafe. Without a failover, returns `acceptors` unchanged.
     ///
     /// The first attempt of the RMW may have stored a row on a replica whose record the new primary has not
-    /// read. For a string that is harmless, because the new row supersedes it. But the element rows of a
-    /// collection are merged, so the command would take effect twice.
+    /// read. If the key holds a string, that is harmless, because the new row supersedes the earlier one. But
+    /// the element rows of a collection are merged, so the command would take effect twice.
     ///
     /// With three replicas, the only permitted acceptor is therefore the replica that is neither the former
-    /// nor the new primary. If it accepts the new row, it has not accepted the first attempt, so no replica
-    /// has stored that attempt. With more replicas, no such proof is possible, because the former primary may
-    /// be the only replica that has stored the row.
+    /// nor the new primary. If that replica accepts the new row, it cannot have accepted the row of the first
+    /// attempt. The former primary stores its row only after another replica has accepted it, so no replica
+    /// has stored that row. With more replicas, no such proof is possible, because the former primary may be
+    /// the only replica that has stored the row.
     pub(super) fn acceptors_for(&self, cell: Cell, acceptors: Acceptors) -> Option<Acceptors> {
         let Some(failover) = self.failed_over.filter(|_| cell != Cell::Register) else {
             return Some(acceptors);
@@ -72,7 +73,8 @@ impl RmwOp {
         forwarders.map(|forwarder| forwarder.requested_at).min()
     }
 
-    /// Whether the RMW has failed over to another replica.
+    /// Whether the RMW has failed over from this node to another replica, so that this node must not apply
+    /// it.
     pub(super) fn is_fenced_by_failover(&self, cx: &Context<'_>) -> bool {
         self.earliest_requested_at()
             .is_some_and(|requested_at| cx.shell.is_fenced_by_failover(cx.key.hash64(), requested_at))

@@ -3,7 +3,7 @@
 //! While an operation waits for the lock, compatible RMWs on the same key *join* it. Once the operation holds
 //! the lock, it applies all RMWs of the group in order and commits the result as one row in one round trip. A
 //! hot key therefore costs one commit and one message per event-loop iteration instead of one per command,
-//! and the waiters need not acquire the lock one by one.
+//! and the waiting RMWs need not acquire the lock one by one.
 
 use gyre_storage::{KeyRef, Projection, Record, UnixMillis};
 
@@ -26,13 +26,14 @@ const JOINED_MAX: usize = 1_023;
 /// No more RMWs may join a group once the values of those that have joined total this many bytes.
 const BYTES_MAX: usize = 1 << 20;
 
-/// The RMWs that have joined an operation.
+/// The RMWs that have joined an operation. That operation's own RMW is called the *first* RMW of the group.
 #[derive(Debug, Default)]
 pub(super) struct Group {
     joined: Vec<Joined>,
+    /// The total size of the values of the joined RMWs.
     bytes: usize,
-    /// The reply that each RMW of the group gets if the commit succeeds. The first belongs to the RMW that
-    /// the others joined.
+    /// The reply that each RMW of the group gets if the commit succeeds. The reply of the first RMW is
+    /// followed by those of the joined RMWs, in order.
     replies: Vec<Result<RmwReply, RmwError>>,
 }
 
@@ -43,8 +44,8 @@ struct Joined {
     forwarder: Option<Forwarder>,
 }
 
-/// Stands for an RMW that has joined a group. It only waits, because the group's first operation executes the
-/// RMW and reports its outcome.
+/// The placeholder operation of an RMW that has joined a group. It only waits, because the group's first
+/// operation executes the RMW and reports its outcome.
 #[derive(Debug)]
 pub(crate) struct JoinedOp {
     needed: usize,
@@ -90,6 +91,7 @@ impl Coordinator {
         self.begin(shell, now, origin, key, operation);
     }
 
+    /// Whether `rmw` may join the group of the operation `first`.
     fn may_join(
         &mut self,
         first: OpId,

@@ -23,9 +23,9 @@ impl RmwOp {
     }
 
     /// Acquires the key's lock, then continues with the read-modify-write (RMW). Other RMWs may
-    /// [join](super::group) this one in a group commit while it waits. Other increments may join an increment
-    /// only until it reaches the front of the queue of increments. One that joined later would overtake the
-    /// increments that are still queued.
+    /// [join](super::group) this one in a group commit while it waits. An increment opens its group only when
+    /// it enters the queue of increments. It does not open the group again once it is at the front, because
+    /// an increment that joined then would overtake the increments that are still queued.
     pub(super) fn lock(&mut self, cx: &mut Context<'_>) -> Action {
         assert!(!self.is_locked, "the operation already holds the key's lock");
         let (key_hash, lock_request) = (cx.key.hash64(), self.lock_request(cx));

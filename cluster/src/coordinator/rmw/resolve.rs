@@ -2,18 +2,18 @@
 //! replicas other than the primary) has rejected the row and the other has not answered.
 //!
 //! The unresponsive acceptor may have stored the row, or may store it when it resumes. If the primary and the
-//! other acceptor continued without the row, the row would later be merged into their records, although their
-//! newer rows were computed as if that write had never happened. So, like a Paxos proposer that adopts a
-//! value that may have been chosen, the primary completes this CAS before it allows another:
+//! other acceptor continued without the row, they would compute newer rows as if that write had never
+//! happened, and yet the row would later be merged into their records. So, like a Paxos proposer that adopts
+//! a value that may have been chosen, the primary completes this CAS before it allows another:
 //!
 //! 1. The primary *reserves* the key and releases the key's lock. A reservation makes this node reject all
 //!    other writers of the key, whereas the lock makes them wait. Keeping the lock instead could deadlock
 //!    with a transaction that has locked the key on the acceptor.
 //! 2. It reads the key at QUORUM, which waits for prepared transactions on the key and repairs an acceptor
 //!    that is behind.
-//! 3. If the key is unchanged, it proposes the same row again. Otherwise there are two possibilities: the
-//!    later writes were computed from the row, or they were accepted by a majority that lacked it. The
-//!    primary cannot tell which, so the client is told that the outcome is unknown.
+//! 3. If the key is unchanged, it proposes the same row again. If the key has been written since, there are
+//!    two possibilities: those later writes were computed from the row, or they were accepted by a majority
+//!    that lacked the row. The primary cannot tell which, so the client is told that the outcome is unknown.
 
 use gyre_storage::Record;
 
@@ -57,7 +57,7 @@ impl RmwOp {
     pub(super) fn propose_again(&mut self, cx: &mut Context<'_>, record: Option<&Record>) -> Action {
         let (quorum, is_abandoned) =
             (self.write_quorum(), self.has_forwarder_timed_out(cx) || self.is_fenced_by_failover(cx));
-        let proposal = self.cas.as_mut().expect("only a proposal is resolved");
+        let proposal = self.cas.as_mut().expect("an RMW that is resolving a CAS must have a CAS");
         if is_abandoned || !record.is_some_and(|record| proposal.is_applicable_to(record)) {
             return Action::time_out(quorum.needed(), 0);
         }

@@ -9,7 +9,7 @@ use crate::rmw::{Rmw, RmwError, RmwReply};
 
 use gyre_storage::{Record, UnixMillis, ValueView, Version};
 
-/// The actor ID of the node under test, which identifies the counter cell that this node writes.
+/// The actor ID of the node under test, from which the ID of this node's counter cell is derived.
 const ACTOR: u64 = 11;
 
 fn add_at(harness: &mut Harness, delta: i64, level: Consistency) -> Tag {
@@ -33,8 +33,8 @@ impl Harness {
         }
     }
 
-    /// Delivers replies from nodes 2 and 3, which act as replicas that hold the record `remote`, until the
-    /// operation `tag` has ended. Returns its outcome.
+    /// Answers the requests to nodes 2 and 3, as replicas that hold `remote_record` would, for enough round
+    /// trips to finish the operation `tag`. Returns the outcome of that operation.
     fn serve_all(&mut self, tag: Tag, remote: &Record) -> Outcome {
         for _ in 0..10 {
             for node in [2, 3] {
@@ -112,7 +112,7 @@ fn an_increment_with_an_unknown_outcome_is_not_overwritten_by_the_next_one() {
 }
 
 #[test]
-fn an_increment_returns_an_error_only_if_a_quorum_read_confirms_it() {
+fn an_increment_returns_an_error_only_if_a_quorum_read_confirms_the_value_that_causes_the_error() {
     for (local, remote, expected) in [
         (value(5, b"text"), value(5, b"text"), Outcome::Rejected(RmwError::NotAnInteger)),
         (value(5, b"text"), value(6, b"7"), integer(8)),
@@ -128,7 +128,7 @@ fn an_increment_returns_an_error_only_if_a_quorum_read_confirms_it() {
 }
 
 #[test]
-fn overflow_is_rejected_and_changes_nothing() {
+fn an_increment_that_would_overflow_is_rejected_and_changes_nothing() {
     let mut harness = Harness::new();
     let maximum = value(5, b"9223372036854775807");
     harness.shell.record = Some(maximum.clone());
@@ -170,8 +170,8 @@ fn a_restarted_node_does_not_modify_the_counter_cell_of_its_previous_actor() {
     let tag = add(&mut harness, 2);
     let row = harness.cas_row();
     assert_eq!(harness.serve_all(tag, &before), integer(32));
-    // Another replica may have increments that this node made before its restart, as the previous actor, and
-    // has since lost. After a merge, those increments still count toward the value.
+    // This node may have lost some increments that it made before its restart, under its previous actor ID.
+    // Another replica may still have them. After a merge, those increments still count toward the value.
     let more_complete = counter(ACTOR - 1, 8, Version::ZERO, 31).merge(&row);
     assert_eq!(more_complete.merge(&before).view(WALL_CLOCK), Some(ValueView::Integer(33)));
 }
@@ -189,7 +189,7 @@ fn the_lock_is_held_until_the_local_commit_even_past_the_deadline() {
 }
 
 #[test]
-fn a_failure_of_the_local_store_fails_the_increment() {
+fn an_increment_fails_if_the_local_store_cannot_commit_its_row() {
     let mut harness = Harness::new();
     let tag = add(&mut harness, 1);
     harness.serve(2, &Record::ABSENT);
@@ -221,7 +221,7 @@ fn at_level_one_a_node_with_a_failed_store_rejects_increments() {
     assert_eq!(harness.outcome(tag), unavailable(1, 0));
     assert!(
         harness.shell.sent.is_empty(),
-        "a new row would lack the first increment, and would overwrite that increment on the other replicas"
+        "no row may be sent: it would lack the first increment, and overwrite it on the other replicas"
     );
     assert!(harness.shell.locks.is_empty());
 }

@@ -18,8 +18,8 @@ fn keys(keys: u64) -> Vec<KeyCount> {
     vec![KeyCount::default(), KeyCount { keys, expiring: keys, ttl_ms: 10 * keys }]
 }
 
-/// Delivers the local store's reply to the oldest count request: each requested slot has one key.
-/// Returns the requested slots.
+/// Delivers the local store's reply to the oldest count request. The reply reports one key for each requested
+/// slot. Returns the requested slots.
 fn count_locally(harness: &mut Harness) -> SlotSet {
     let (ticket, slots) = harness.shell.counts.remove(0);
     harness.core.on_counted(&mut harness.shell, harness.now, ticket, Some(keys(slots.len() as u64)));
@@ -30,7 +30,7 @@ fn count_locally(harness: &mut Harness) -> SlotSet {
 fn count_on_peer(harness: &mut Harness, node: u64) -> SlotSet {
     let mut counted = SlotSet::default();
     harness.reply(node, |message, request| {
-        let Message::Count { slots, .. } = message else { panic!("not a count: {message:?}") };
+        let Message::Count { slots, .. } = message else { panic!("not a count request: {message:?}") };
         counted = slots.clone();
         Message::Counted { request, counts: keys(slots.len() as u64) }
     });

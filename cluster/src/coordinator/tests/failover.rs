@@ -70,7 +70,7 @@ fn an_rmw_goes_to_the_next_replica_if_its_primary_shuts_down_gracefully_without_
 }
 
 #[test]
-fn an_rmw_fails_over_at_most_once_and_an_increment_never_does() {
+fn an_rmw_fails_over_at_most_once_and_an_increment_never_fails_over() {
     let mut harness = harness();
     let increment = harness.rmw(&ADD, (QUORUM, QUORUM));
     // An RMW that reads at the level ONE does not fail over either.
@@ -111,7 +111,7 @@ fn harness_after_failover(rmw: Rmw<'_>, record: &Record) -> Harness {
 }
 
 #[test]
-fn the_new_primary_applies_an_rmw_that_the_former_one_did_not() {
+fn the_new_primary_applies_an_rmw_that_the_former_primary_has_not_applied() {
     let record = value(REQUESTED_AT.0 - 1, b"old");
     let mut harness = harness_after_failover(APPEND, &record);
     harness.serve(2, &record);
@@ -131,7 +131,7 @@ fn an_rmw_that_may_have_been_applied_is_not_applied_again() {
 }
 
 /// An `RPUSH` has failed over from node 3 to this node. Node 2 may have accepted the compare-and-set of node
-/// 3 without node 3 having learned of that. If node 3 were then allowed to accept this node's
+/// 3, although node 3 never received the acknowledgment. If node 3 were then allowed to accept this node's
 /// compare-and-set, the element would be pushed twice. This node therefore sends its compare-and-set only to
 /// node 2. The simulation found this bug with seeds 3005 and 3060 on five nodes.
 #[test]
@@ -181,6 +181,8 @@ fn a_replica_rejects_the_cas_of_a_fenced_primary() {
         );
     }
     harness.commit_batch(true);
+    // Only the compare-and-set that was requested after the time of the fence is accepted. The other one gets
+    // two replies: a `Failover` message, which informs its sender of the fence, and a conflict.
     let (rejected, accepted) = (RequestId(REQUESTED_AT.0), RequestId(REQUESTED_AT.0 + 1));
     let applied = Message::Applied { request: accepted };
     let fence = Message::Failover { key_hash: key.hash64(), requested_at: REQUESTED_AT };

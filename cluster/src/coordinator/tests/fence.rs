@@ -4,8 +4,8 @@
 
 use super::*;
 
-/// Returns a harness whose ring has epoch 1, and in which node 1 is the first of three replicas. Also returns
-/// the ring of the next epoch, in which node 4 has replaced node 1 for every key.
+/// Returns a harness whose ring has epoch 1, and in which node 1 is the first of the key's three replicas.
+/// Also returns the ring of the next epoch, in which node 4 has replaced node 1 for every key.
 fn harness() -> (Harness, Arc<Ring>) {
     let mut harness = Harness::new();
     harness.core.resume_at_epoch(1);
@@ -33,14 +33,14 @@ fn receive_read(harness: &mut Harness) {
 }
 
 #[test]
-fn the_new_epoch_is_announced_once_operations_on_the_old_ring_have_ended() {
+fn the_new_epoch_is_announced_only_after_the_operations_on_the_old_ring_have_ended() {
     let (mut harness, next) = harness();
     let tag = harness.set(b"v", QUORUM);
     harness.core.set_ring(next, 2);
     harness.advance_ms(1);
     assert_eq!(announced(&harness, 2), None, "the write is still in flight on the old ring");
     // `fence` tries to set a fence at the given epoch, and returns whether the fence is set. The argument
-    // `true` forces the fence, which means that it does not wait for peers to announce the epoch.
+    // `true` forces the fence, which means that it is set even if some peers have not announced the epoch.
     assert!(!harness.core.fence(2, true), "even a forced fence waits for this node's own operations");
     harness.commit_batch(true);
     harness.serve(2, &Record::ABSENT);

@@ -34,7 +34,7 @@ fn grant_next_lock(harness: &mut Harness) {
 }
 
 #[test]
-fn waiting_commands_commit_as_one_row_with_separate_replies() {
+fn commands_that_wait_for_the_same_lock_are_committed_as_one_row_but_get_separate_replies() {
     let mut harness = Harness::new();
     let first = start_command(&mut harness, &[b"sadd", b"a"]);
     let waiting = [
@@ -62,7 +62,7 @@ fn waiting_commands_commit_as_one_row_with_separate_replies() {
 }
 
 #[test]
-fn waiting_increments_commit_as_one_row_and_each_returns_its_own_result() {
+fn waiting_increments_are_committed_as_one_row_and_each_returns_its_own_result() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(5, b"9223372036854775800"));
     let first = add(&mut harness, 2);
@@ -98,7 +98,7 @@ fn only_consecutive_rmws_of_the_same_kind_and_consistency_level_form_a_group() {
 }
 
 #[test]
-fn all_commands_of_a_group_time_out_with_its_first_command() {
+fn all_commands_of_a_group_time_out_when_the_first_command_of_the_group_does() {
     let mut harness = Harness::new();
     let first = add(&mut harness, 1);
     harness.advance_ms(1_000);
@@ -118,7 +118,7 @@ fn all_commands_of_a_group_time_out_with_its_first_command() {
 }
 
 #[test]
-fn the_cas_of_a_group_carries_the_request_time_of_its_oldest_command() {
+fn the_cas_of_a_group_carries_the_request_time_of_its_oldest_forwarded_command() {
     let mut harness = Harness::new();
     start_command(&mut harness, &[b"sadd", b"a"]);
     let local = start_command(&mut harness, &[b"sadd", b"b"]);

@@ -5,8 +5,8 @@
 use super::*;
 use crate::gossip::HintTargetSet;
 
-/// Returns a harness with five nodes, in which node 1 is the first of three replicas. Also returns the other
-/// two replicas, and the two remaining nodes, which can act as fallbacks.
+/// Returns a harness with five nodes, in which node 1 is the first of the key's three replicas. Also returns
+/// the other two replicas, and the two remaining nodes, which can act as fallbacks.
 fn harness() -> (Harness, [u64; 2], [u64; 2]) {
     let harness = Harness::with_nodes(5, |replicas| replicas[0] == NodeId(1));
     let others = [harness.replicas[1].0, harness.replicas[2].0];
@@ -19,6 +19,7 @@ fn hint_targets(targets: &[u64]) -> HintTargetSet {
     HintTargetSet::new(targets.iter().map(|&node| NodeId(node)))
 }
 
+/// The peers that have an unanswered request from this node.
 fn contacted(harness: &Harness) -> Vec<u64> {
     (2..=5).filter(|&node| !harness.requests(node).is_empty()).collect()
 }
@@ -34,7 +35,7 @@ fn a_stale_replica_is_skipped_if_the_other_replicas_form_a_quorum() {
 }
 
 #[test]
-fn stale_replicas_count_only_together_with_their_hint_holders() {
+fn stale_replicas_count_toward_a_quorum_only_once_their_hint_holders_have_replied() {
     let (mut harness, stale, [hint_holder, other_fallback]) = harness();
     harness.core.set_hint_targets(NodeId(hint_holder), hint_targets(&stale));
     let tag = harness.read(QUORUM);
@@ -71,6 +72,7 @@ fn a_hint_holder_that_lacks_the_key_or_is_down_does_not_block_a_read() {
             harness.serve(hint_holder, &Record::ABSENT);
         }
         assert_eq!(harness.outcome(tag), Outcome::Record(stored));
+        // A hint holder that is down has left the read request unanswered.
         assert!(
             harness.requests(hint_holder).len() <= usize::from(is_down),
             "the hint holder receives no repair"
@@ -86,9 +88,11 @@ fn a_replica_that_reconnects_counts_as_stale_until_gossip_has_had_time_to_report
         harness.core.peer_up(&mut harness.shell, NodeId(node));
     }
     harness.read(QUORUM);
+    // This node does not know yet which nodes hold hints, so it asks both possible hint holders.
     assert!(hint_holders.iter().all(|hint_holder| contacted(&harness).contains(hint_holder)));
     harness.advance_ms(1);
     harness.advance_ms(3_000);
+    // Gossip has reported no hints in three seconds, so a read needs only one peer again.
     let before = harness.shell.sent.len();
     harness.read(QUORUM);
     assert_eq!(harness.shell.sent.len(), before + 1);

@@ -55,7 +55,7 @@ const ONE: Consistency = Consistency::One;
 const ALL: Consistency = Consistency::All;
 /// The link on which all messages from peers arrive.
 const LINK: LinkId = LinkId(77);
-/// The ID of a peer's request.
+/// The request ID that the tests use for requests from peers.
 const PEER_REQUEST_ID: RequestId = RequestId(5);
 /// The time at which a peer requested the read-modify-write (RMW) that it forwards to this node.
 const REQUESTED_AT: Hlc = Hlc(1_000_000 << 16);
@@ -87,6 +87,8 @@ struct MockShell {
     /// write.
     hints: Vec<(NodeId, Version)>,
     dropped_hints: usize,
+    /// This field and the next two record the calls of `set_flush_version`, `scan` and `count`. The test must
+    /// deliver their results.
     flushes: Vec<(Ticket, DatabaseRange, Version)>,
     scans: Vec<(Ticket, ScanRange)>,
     counts: Vec<(Ticket, SlotSet)>,
@@ -114,6 +116,7 @@ struct MockShell {
     locks: HashMap<u64, LockedKey<OpId>>,
     /// Locks that have been granted to waiting operations. These operations have not been notified yet.
     granted_locks: Vec<(OpId, u64)>,
+    /// The outcomes that the coordinator has reported.
     finished: Vec<(Tag, Outcome)>,
     receipts: HashMap<Tag, Receipt>,
     sibling_alerts: Vec<SiblingAlert>,
@@ -255,7 +258,7 @@ impl Harness {
         Harness::with_nodes(3, |replicas| replicas[0] == NodeId(1))
     }
 
-    /// Creates a cluster with the given number of `nodes`, and chooses a key whose preference list satisfies
+    /// Creates a cluster with `node_count` nodes, and chooses a key whose preference list satisfies
     /// `is_suitable`.
     fn with_nodes(nodes: u64, is_suitable: impl Fn(&[NodeId]) -> bool) -> Harness {
         let member = |id| RingMember::new(NodeId(id), 16);
@@ -311,8 +314,8 @@ impl Harness {
         self.receive_rmw(node, rmw, levels, false);
     }
 
-    /// Like `forward_from`. If `is_failover` is set, the RMW was first sent to node 3 at [`REQUESTED_AT`],
-    /// and has failed over to this node because node 3 became unresponsive.
+    /// Like `receive_forwarded_rmw`. If `is_failover` is set, the RMW was first sent to node 3 at
+    /// [`REQUESTED_AT`], and has failed over to this node because node 3 became unresponsive.
     fn receive_rmw(&mut self, node: u64, rmw: Rmw<'_>, levels: impl Into<Levels>, is_failover: bool) {
         let (key, deadline) = (KeyRef::new(0, self.key.as_bytes()), self.now.wall);
         let (request, requested_at, levels) = (PEER_REQUEST_ID, REQUESTED_AT, levels.into());
@@ -333,7 +336,8 @@ impl Harness {
         sent.map(|(at, sent)| (at, Message::decode(&sent.bytes).unwrap())).collect()
     }
 
-    /// Delivers the message that `reply` returns as `node`'s reply to its oldest unanswered request.
+    /// Answers the oldest unanswered request to `node`. The closure `reply` builds the answer from that
+    /// request and its ID.
     fn reply(&mut self, node: u64, reply: impl FnOnce(&Message<'_>, RequestId) -> Message<'static>) {
         let requests = self.requests(node);
         let (at, message) = requests.first().expect("the node has an unanswered request");
@@ -360,7 +364,7 @@ impl Harness {
         self.core.receive(&mut self.shell, self.now, NodeId(node), LINK, message);
     }
 
-    /// Delivers `node`'s reply to its oldest unanswered request, as from a replica that holds `record`.
+    /// Answers the oldest unanswered request to `node` as a replica that holds `record` would.
     fn serve(&mut self, node: u64, record: &Record) {
         let record = record.clone();
         self.reply(node, |message, request| match message {
@@ -375,13 +379,13 @@ impl Harness {
         });
     }
 
-    /// Delivers a storage error as `node`'s reply to its oldest unanswered request.
+    /// Answers the oldest unanswered request to `node` with a storage error.
     fn reject(&mut self, node: u64) {
         self.reply(node, |_, request| Message::Failed { request, reason: Reason::Storage });
     }
 
     /// Commits this node's current batch of rows and transaction log updates to the mock store. The commit
-    /// succeeds if `is_stored` is set, and otherwise fails with a storage error.
+    /// succeeds if `succeeds` is set, and otherwise fails with a storage error.
     fn commit_batch(&mut self, is_stored: bool) {
         let row_batch = std::mem::take(&mut self.shell.row_batch);
         for (ticket, key, value) in std::mem::take(&mut self.shell.log_batch) {

@@ -35,7 +35,7 @@ fn a_quorum_read_needs_one_peer_whose_digest_matches_the_local_record() {
 }
 
 #[test]
-fn a_newer_remote_row_is_stored_locally_before_the_reply() {
+fn a_newer_row_from_a_peer_is_stored_locally_before_the_read_returns() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(1, b"old"));
     let tag = harness.read(QUORUM);
@@ -156,7 +156,7 @@ fn a_merge_includes_the_element_tombstones_of_a_replica_whose_digest_matches() {
 }
 
 #[test]
-fn a_stale_replica_is_repaired_before_the_reply() {
+fn a_stale_replica_is_repaired_before_the_read_returns() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(2, b"new"));
     let tag = harness.read(QUORUM);
@@ -165,7 +165,7 @@ fn a_stale_replica_is_repaired_before_the_reply() {
     harness.serve(other, &Record::ABSENT);
     assert!(harness.is_pending(tag));
     let requests = harness.requests(other);
-    let Message::Repair { record, .. } = &requests[0].1 else { panic!("no repair: {requests:?}") };
+    let Message::Repair { record, .. } = &requests[0].1 else { panic!("not a repair: {requests:?}") };
     assert_eq!(*record, value(2, b"new"));
     harness.serve(other, &Record::ABSENT);
     assert_eq!(harness.outcome(tag), Outcome::Record(value(2, b"new")));
@@ -205,7 +205,7 @@ fn a_slow_read_is_hedged_to_another_replica() {
 }
 
 #[test]
-fn the_hedge_delay_follows_the_latency_of_peers() {
+fn the_hedge_delay_adapts_to_the_latency_of_peers() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(1, b"v"));
     for _ in 0..200 {
@@ -221,7 +221,7 @@ fn the_hedge_delay_follows_the_latency_of_peers() {
 }
 
 #[test]
-fn when_a_replica_fails_a_read_immediately_asks_another_and_fails_if_none_is_left() {
+fn a_read_immediately_replaces_a_failed_replica_and_fails_if_no_replica_is_left() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(1, b"v"));
     let tag = harness.read(QUORUM);
@@ -258,7 +258,7 @@ fn if_the_replica_asked_for_the_record_is_slow_another_replica_is_asked() {
 }
 
 #[test]
-fn a_read_waits_for_the_disk_and_uses_a_peer_if_the_store_fails() {
+fn a_read_at_level_one_waits_for_the_local_disk_and_asks_a_peer_if_the_disk_read_fails() {
     let mut harness = Harness::new();
     harness.shell.record = None;
     let (first, second) = (harness.read(ONE), harness.read(ONE));
@@ -272,7 +272,7 @@ fn a_read_waits_for_the_disk_and_uses_a_peer_if_the_store_fails() {
 }
 
 #[test]
-fn if_digests_agree_before_the_local_read_ends_one_peer_sends_the_record() {
+fn only_one_peer_is_asked_for_the_record_if_the_digests_agree_before_the_local_read_ends() {
     let mut harness = Harness::new();
     harness.shell.record = None;
     let tag = harness.read(QUORUM);
@@ -287,7 +287,7 @@ fn if_digests_agree_before_the_local_read_ends_one_peer_sends_the_record() {
 }
 
 #[test]
-fn a_read_at_level_all_waits_for_and_repairs_every_replica() {
+fn a_read_at_level_all_waits_until_every_replica_has_been_repaired() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(1, b"v"));
     let tag = harness.read(ALL);
@@ -311,8 +311,8 @@ fn an_unresponsive_replica_does_not_increase_the_hedge_delay() {
         harness.serve(unresponsive, &value(1, b"v"));
         assert_eq!(harness.outcome(tag), Outcome::Record(value(1, b"v")));
     }
-    // From here on, the replica `unresponsive` no longer replies. Every read is hedged to the other replica
-    // within 3 ms, which shows that the hedge delay does not grow.
+    // From here on, `unresponsive_peer` no longer replies. Every read is hedged to `responsive_peer` within 3
+    // ms, which shows that the hedge delay does not grow.
     for _ in 0..1_000 {
         let tag = harness.read(QUORUM);
         harness.advance_ms(3);
@@ -322,7 +322,7 @@ fn an_unresponsive_replica_does_not_increase_the_hedge_delay() {
 }
 
 #[test]
-fn reads_end_at_their_deadline() {
+fn a_read_times_out_at_its_deadline() {
     let mut harness = Harness::new();
     let tag = harness.read(QUORUM);
     assert!(harness.core.next_deadline().is_some());
@@ -363,7 +363,9 @@ fn a_duplicate_digest_reply_is_not_mistaken_for_the_requested_record() {
     let newer = value(2, b"new");
     let tag = harness.read(QUORUM);
     let peer = harness.shell.sent[0].to;
-    let Message::Digest { request, .. } = harness.requests(peer.0)[0].1 else { panic!("no digest") };
+    let Message::Digest { request, .. } = harness.requests(peer.0)[0].1 else {
+        panic!("expected a digest request")
+    };
     harness.serve(peer.0, &newer);
     let duplicate = Message::DigestReply { request, digest: newer.digest() };
     harness.core.receive(&mut harness.shell, harness.now, peer, LINK, duplicate);
@@ -386,8 +388,8 @@ fn non_replica_coordinators_spread_their_reads_over_all_replicas() {
     assert!(read_from.len() == 3 && read_from.values().all(|reads| *reads >= 6), "{read_from:?}");
 }
 
-/// Runs a read at QUORUM, during which the local record changes from `before` to `after`. The other replica
-/// in the quorum holds the record `lagging` throughout.
+/// Runs a read at QUORUM, during which the local record changes from `local_before` to `local_after`. The
+/// other replica in the quorum holds `peer_record` throughout.
 fn read_during_writes(before: Record, after: Record, lagging: &Record) -> Outcome {
     let mut harness = Harness::new();
     harness.shell.record = Some(before);
@@ -402,6 +404,8 @@ fn read_during_writes(before: Record, after: Record, lagging: &Record) -> Outcom
 
 #[test]
 fn a_read_does_not_return_an_increment_without_the_value_to_which_it_was_added() {
+    // `new_increment` was added to the string value with version 3. The peer has that increment, but not that
+    // value. During the read, this node receives either the value or a newer one that replaces it.
     let (old, new) = (counter(7, 2, version(1), 2), counter(7, 4, version(3), 1));
     let (before, lagging) = (value(1, b"55").merge(&old), value(1, b"55").merge(&new));
     for register in [value(3, b"58"), value(5, b"60")] {
@@ -428,7 +432,7 @@ fn a_read_does_not_return_an_element_without_the_elements_written_before_it() {
 }
 
 #[test]
-fn large_records_are_fetched_once_their_digests_stop_changing_even_if_replicas_reply_in_turns() {
+fn large_records_are_fetched_once_their_digests_stop_changing_even_if_the_replying_peer_alternates() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(1, &[1; 99_999]));
     harness.read(QUORUM);

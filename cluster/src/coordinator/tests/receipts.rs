@@ -39,7 +39,7 @@ impl Harness {
         self.rmw(&Rmw::Collection { commands: &commands }, (QUORUM, QUORUM))
     }
 
-    /// Delivers `node`'s replies to all requests of a transaction, as from a healthy participant.
+    /// Answers all requests of a transaction to `node` as a healthy participant would.
     fn reply_as_participant(&mut self, node: u64) {
         let is_request =
             |message: &Message<'_>| matches!(message, Message::Prepare { .. } | Message::Paxos { .. });
@@ -144,8 +144,8 @@ fn the_receipt_of_a_transaction_counts_the_replicas_that_have_applied_its_rows()
     assert_eq!(harness.ack_state(tag), (3, true));
 }
 
-/// A flush affects every slot, so its receipt assumes the worst case: that all members that lack the flush
-/// version are replicas of the same slot.
+/// A flush affects every slot, and its receipt reports a single count of replicas. That count assumes the
+/// worst case, in which all members that lack the flush version are replicas of the same slot.
 #[test]
 fn the_receipt_of_a_flush_counts_one_replica_fewer_for_each_member_that_lacks_the_flush_version() {
     let mut harness = Harness::with_nodes(5, |_| true);

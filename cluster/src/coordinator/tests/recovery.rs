@@ -1,4 +1,5 @@
-//! Tests of transactions whose coordinator or participants fail during the commit.
+//! Tests of transactions whose coordinator or participants fail during the commit. A node *recovers* such a
+//! transaction by running Paxos to decide whether it commits or aborts.
 
 use std::sync::Arc;
 
@@ -18,7 +19,9 @@ use crate::tombstone_gc::retention::RowHolder;
 use crate::transaction::paxos::{Ballot, Decision, PaxosReply, PaxosRequest, Vote};
 use crate::transaction::{Intent, TransactionId};
 
+/// The ballot that this node uses in its first attempt to recover a transaction.
 const FIRST_BALLOT: Ballot = Ballot { round: 1, node: 1 };
+/// A vote for the original coordinator's proposal to commit, which always has ballot 0.
 const COORDINATOR_VOTE: Vote = Vote { ballot: Ballot::ZERO, decision: Decision::Commit };
 
 /// Returns a harness in which this node has prepared a transaction that writes the harness's key. That
@@ -40,8 +43,8 @@ impl Harness {
         harness
     }
 
-    /// Runs a recovery in which this node and node 3 reach `decision`. `accepted` is the earlier vote, if
-    /// any, that node 3 reports in Paxos phase 1.
+    /// Runs a recovery in which this node and node 3 reach `decision`. `earlier_vote` is the vote, if any,
+    /// that node 3 reports in Paxos phase 1.
     #[track_caller]
     fn decide_with_node_3(&mut self, accepted: Option<Vote>, decision: Decision) {
         self.commit_batch(true);
@@ -60,6 +63,7 @@ impl Harness {
         self.reply_to_paxos(3, PaxosRequest::Decide(decision), PaxosReply::Decided(decision));
     }
 
+    /// Whether the row of the transaction is in the local store.
     fn has_applied(&self) -> bool {
         self.shell.record != Some(Record::ABSENT)
     }
@@ -82,7 +86,7 @@ impl Harness {
 }
 
 #[test]
-fn when_the_coordinator_dies_a_participant_immediately_recovers_the_transaction_with_a_majority() {
+fn a_participant_recovers_a_transaction_as_soon_as_its_coordinator_dies() {
     for (accepted, decision) in [(None, Decision::Abort), (Some(COORDINATOR_VOTE), Decision::Commit)] {
         let mut harness = prepared_harness();
         harness.disconnect(2);
@@ -90,12 +94,14 @@ fn when_the_coordinator_dies_a_participant_immediately_recovers_the_transaction_
         harness.decide_with_node_3(accepted, decision);
         assert_eq!(harness.has_applied(), decision == Decision::Commit);
         assert!(harness.shell.locks.is_empty());
+        // A node that commits a transaction during a recovery stores a hint for each of the two other
+        // replicas.
         assert_eq!(harness.shell.hints.len(), if harness.has_applied() { 2 } else { 0 });
 
         harness.advance_ms(10_000);
         assert!(
             harness.requests(3).is_empty() && !harness.shell.log.is_empty(),
-            "node 2 does not know the decision"
+            "the decision must stay in the log, because node 2 has not learned it yet"
         );
         harness.core.peer_up(&mut harness.shell, NodeId(2));
         harness.advance_ms(20);
@@ -142,7 +148,7 @@ fn a_decision_to_abort_is_kept_while_a_coordinator_outside_the_ring_may_still_pr
     [2, 3].into_iter().for_each(|node| harness.reply_to_paxos(node, step, aborted));
     harness.advance_ms(10_000);
     harness.commit_batch(true);
-    assert!(!harness.shell.log.is_empty(), "node 9 does not know the decision");
+    assert!(!harness.shell.log.is_empty(), "the decision must stay in the log: node 9 has not learned it");
     harness.advance_ms(30_000);
     [2, 3].into_iter().for_each(|node| harness.reply_to_paxos(node, step, aborted));
     harness.assert_clean();
@@ -154,11 +160,12 @@ fn a_coordinator_that_was_paused_beyond_its_timeout_does_not_propose_to_commit()
     let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
     harness.now.mono = harness.now.mono + std::time::Duration::from_secs(60);
     harness.reply_prepared(2);
+    // `Stale` means that the transaction was aborted without effect.
     assert!(matches!(harness.outcome(tag), Outcome::Stale { .. }));
 }
 
 #[test]
-fn an_intent_survives_a_restart_and_any_timeout() {
+fn neither_a_restart_nor_a_timeout_removes_an_intent() {
     let mut harness = prepared_harness().restarted();
     harness.disconnect(2);
     harness.disconnect(3);
@@ -269,7 +276,7 @@ fn a_coordinator_that_loses_its_peers_after_it_has_voted_keeps_the_intent() {
 fn a_coordinator_does_not_vote_after_its_node_has_acknowledged_an_abort() {
     let mut harness = Harness::new();
     let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
-    let Message::Prepare { bytes, .. } = harness.requests(2)[0].1 else { panic!("no prepare") };
+    let Message::Prepare { bytes, .. } = harness.requests(2)[0].1 else { panic!("not a `Prepare`") };
     let transaction = crate::transaction::Intent::decode(bytes).unwrap().id;
     let step = PaxosRequest::Decide(Decision::Abort);
     harness.receive_from(2, Message::Paxos { request: RequestId(9), transaction, step, members: None });
@@ -282,7 +289,7 @@ fn a_coordinator_does_not_vote_after_its_node_has_acknowledged_an_abort() {
 }
 
 #[test]
-fn a_quorum_read_waits_for_an_intent_but_a_read_at_level_one_does_not() {
+fn a_quorum_read_waits_for_a_prepared_transaction_but_a_read_at_level_one_does_not() {
     let mut harness = prepared_harness();
     assert_eq!(harness.read_for_peer(ONE).len(), 1);
     assert!(harness.read_for_peer(QUORUM).is_empty());
@@ -292,7 +299,7 @@ fn a_quorum_read_waits_for_an_intent_but_a_read_at_level_one_does_not() {
 }
 
 #[test]
-fn in_a_cluster_without_fallbacks_both_strict_and_sloppy_reads_fail_on_an_intent_in_doubt() {
+fn without_fallbacks_both_strict_and_sloppy_reads_fail_if_a_transaction_on_the_key_is_in_doubt() {
     for level in [Level::strict(QUORUM), QUORUM.into()] {
         let mut harness = prepared_harness();
         harness.read_for_peer(level);
@@ -341,7 +348,7 @@ fn no_vote_is_persisted_for_a_partially_written_intent() {
 }
 
 #[test]
-fn a_node_that_leaves_its_cluster_applies_committed_intents_and_discards_the_rest() {
+fn a_node_that_leaves_its_cluster_applies_committed_intents_and_discards_undecided_intents() {
     for is_committed in [true, false] {
         let (mut harness, store) = (prepared_harness(), Store::in_memory());
         if is_committed {
@@ -387,6 +394,7 @@ fn the_fence_for_a_new_ring_is_not_set_while_an_intent_prepared_under_an_earlier
     let mut harness = prepared_harness();
     harness.core.set_ring(Arc::clone(&harness.core.env.ring), 2);
     harness.advance_ms(1);
+    // `fence` tries to set the fence for epoch 2, and returns whether it is set.
     assert!(!harness.core.fence(2, true));
     harness.receive_from(2, Message::Cancel { request: RequestId(5), transaction: id(5) });
     assert!(harness.core.fence(2, true));

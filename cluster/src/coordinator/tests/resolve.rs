@@ -1,6 +1,6 @@
-//! Tests of a compare-and-set (CAS) whose outcome is unknown: the primary has proposed a row to two replicas,
-//! of which one has rejected it, while the other has not replied but may have stored the row. The primary
-//! settles the outcome of such a CAS by reading the key and proposing the same row again.
+//! Tests of a compare-and-set (CAS) whose outcome is unknown: the primary has proposed a row to two replicas.
+//! One of them has rejected the row. The other has not replied, but may have stored the row. The primary
+//! resolves such a CAS by reading the key and proposing the same row again.
 
 use gyre_storage::{KeyRef, Record, Version};
 
@@ -45,12 +45,12 @@ fn write_conflict(harness: &Harness) -> Option<Reason> {
 fn the_same_row_is_proposed_again_before_any_other_write() {
     let mut harness = Harness::new();
     let (tag, version) = start_in_doubt_cas(&mut harness);
-    assert!(harness.shell.locks.is_empty(), "keeping the lock could deadlock with a transaction");
+    assert!(harness.shell.locks.is_empty(), "holding the lock could cause a deadlock with a transaction");
     assert_eq!(write_conflict(&harness), Some(Reason::Busy));
     harness.serve(2, &Record::ABSENT);
     assert_eq!(pending_cas(&harness), (CasMode::Resolve, version));
     harness.serve(2, &Record::ABSENT);
-    assert_eq!(write_conflict(&harness), Some(Reason::Busy), "the row is not stored here yet");
+    assert_eq!(write_conflict(&harness), Some(Reason::Busy), "this node has not stored the row yet");
     harness.commit_batch(true);
     assert_eq!(harness.outcome(tag), Outcome::Modified(RmwReply::Done));
     assert_eq!(write_conflict(&harness), None);

@@ -28,10 +28,10 @@ fn is_forwarded_to(harness: &Harness, node: u64) -> bool {
 }
 
 #[test]
-fn a_row_is_stored_locally_once_another_replica_has_accepted_it() {
+fn the_primary_stores_a_row_only_after_another_replica_has_accepted_it() {
     let mut harness = Harness::new();
     let tag = harness.rmw(&SET_NX, LEVELS);
-    assert!(harness.shell.row_batch.is_empty(), "no replica has accepted the row");
+    assert!(harness.shell.row_batch.is_empty(), "no other replica has accepted the row yet");
     harness.serve(2, &Record::ABSENT);
     assert_eq!(harness.shell.row_batch.len(), 1);
     assert!(harness.is_pending(tag) && !harness.shell.locks.is_empty());
@@ -88,7 +88,7 @@ fn an_rmw_that_changes_nothing_reads_at_its_consistency_level_and_writes_no_row(
 }
 
 #[test]
-fn an_rmw_writes_a_version_newer_than_the_stored_one_even_if_that_one_is_in_the_future() {
+fn an_rmw_writes_a_newer_version_even_if_the_stored_version_is_in_the_future() {
     let mut harness = Harness::new();
     let future = value((super::WALL_CLOCK.0 + 3_600_000) << 16, b"future");
     harness.shell.record = Some(future.clone());
@@ -132,7 +132,7 @@ fn an_rmw_on_a_large_uncached_collection_reads_only_the_elements_that_it_names()
 }
 
 #[test]
-fn a_second_rmw_of_a_key_waits_for_the_first() {
+fn a_second_rmw_on_the_same_key_waits_for_the_first() {
     let mut harness = Harness::new();
     let (first, second) = (harness.rmw(&SET_NX, LEVELS), harness.rmw(&SET_NX, LEVELS));
     assert_eq!(harness.requests(2).len(), 1);
@@ -173,7 +173,7 @@ fn a_large_string_is_loaded_only_to_repair_a_replica_that_lacks_it() {
 }
 
 #[test]
-fn a_lock_that_is_granted_to_an_rmw_after_it_has_timed_out_is_released() {
+fn a_lock_is_released_if_it_is_granted_to_an_rmw_that_has_already_timed_out() {
     let mut harness = Harness::new();
     let first = harness.rmw(&SET_NX, LEVELS);
     harness.now.mono.0 += 1_000;
@@ -225,7 +225,7 @@ fn an_increment_goes_to_the_next_replica_only_if_it_could_not_be_sent_to_the_pri
     assert!(is_forwarded_to(&harness, 3));
     harness.disconnect(3);
     assert_eq!(harness.outcome(tag), timeout(2, 0));
-    assert!(harness.shell.locks.is_empty(), "node 3 may have applied the increment, so this node must not");
+    assert!(harness.shell.locks.is_empty(), "node 3 may already have applied the increment");
 }
 
 #[test]

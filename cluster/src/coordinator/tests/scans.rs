@@ -21,7 +21,7 @@ fn page(keys: &[LiveKey], next: Option<u64>) -> KeysPage {
     KeysPage { keys, next }
 }
 
-/// The ring position of `key`, which is the prefix of its row keys.
+/// The first 32 bits of the ring position of `key`. A scan uses such prefixes as cursors.
 fn prefix(key: &LiveKey) -> u64 {
     u64::from(KeyRef::new(0, &key.name).prefix())
 }
@@ -92,8 +92,9 @@ fn a_scan_asks_another_replica_if_one_fails_or_does_not_advance_the_cursor() {
     assert_eq!(harness.outcome(tag), scanned(&[], &[], None));
 }
 
+/// A page is truncated if the store stops before the end of the requested range.
 #[test]
-fn a_truncated_page_is_returned_with_its_cursor_even_if_it_is_empty() {
+fn a_scan_returns_the_cursor_of_a_truncated_page_even_if_the_page_is_empty() {
     let mut harness = Harness::new();
     let tag = start_scan(&mut harness, 10, ONE);
     deliver_local_page(&mut harness, Some(page(&[], Some(1 << 20))));
@@ -135,12 +136,12 @@ fn a_scan_requests_consecutive_ranges_of_the_ring_without_gaps() {
 }
 
 #[test]
-fn every_page_has_its_own_deadline() {
+fn every_page_of_a_scan_has_its_own_deadline() {
     let mut harness = Harness::with_nodes(6, |_| true);
     let tag = start_scan(&mut harness, 10, ONE);
     harness.advance_ms(9_000);
-    // Let the local store answer each range of the ring, until the scan reaches a range for which this node
-    // is not a replica.
+    // Deliver the local store's page for each range of the ring, until the scan reaches a range for which
+    // this node is not a replica.
     while !harness.shell.scans.is_empty() {
         deliver_local_page(&mut harness, Some(KeysPage::default()));
     }
@@ -161,7 +162,7 @@ fn flush(harness: &mut Harness) -> super::Tag {
 }
 
 #[test]
-fn a_flush_version_exceeds_every_clock_and_is_stored_on_enough_members() {
+fn a_flush_version_is_later_than_the_clocks_of_all_members_and_is_stored_on_enough_members() {
     let mut harness = Harness::with_nodes(5, |_| true);
     let tag = flush(&mut harness);
     let ahead = Hlc::from_millis(super::WALL_CLOCK.0 + 400);
@@ -195,7 +196,7 @@ fn a_flush_ends_only_after_the_coordinator_has_stored_the_flush_version() {
     for node in [2, 3] {
         harness.reply(node, |_, request| Message::Flushed { request });
     }
-    assert!(harness.is_pending(tag), "the next DBSIZE of this client would still count the keys");
+    assert!(harness.is_pending(tag), "a DBSIZE on this node would still count the flushed keys");
     let (ticket, ..) = harness.shell.flushes[0];
     harness.core.on_applied(&mut harness.shell, harness.now, ticket, Ok(()));
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
@@ -242,7 +243,7 @@ fn a_flush_that_cannot_read_enough_clocks_deletes_nothing() {
 }
 
 #[test]
-fn a_flush_fails_only_when_too_many_members_have_disconnected() {
+fn a_flush_fails_if_too_many_members_disconnect_while_it_runs() {
     let mut harness = Harness::new();
     let tag = flush(&mut harness);
     harness.disconnect(2);

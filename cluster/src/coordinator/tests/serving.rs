@@ -42,7 +42,7 @@ fn a_row_that_could_not_be_stored_is_rejected() {
 }
 
 #[test]
-fn records_and_digests_are_read_for_peers_from_memory_or_disk() {
+fn a_replica_answers_record_and_digest_requests_from_memory_or_from_disk() {
     let record = value(7, b"w");
     let mut harness = Harness::new();
     for is_on_disk in [false, true] {
@@ -73,9 +73,11 @@ fn a_repair_stores_every_row_and_is_acknowledged_at_most_once() {
     harness.commit_batch(true);
     assert_eq!(harness.responses(), [Message::Applied { request: REQUEST }]);
     assert_eq!(harness.shell.record, Some(rows.clone()));
+    // `RequestId::NONE` means that the sender wants no reply.
     receive(&mut harness, Message::Repair { request: RequestId::NONE, key: KEY, record: rows });
     harness.commit_batch(true);
     assert_eq!(harness.responses().len(), 1);
+    // A repair without rows is acknowledged immediately.
     receive(&mut harness, Message::Repair { request: REQUEST, key: KEY, record: Record::ABSENT });
     assert_eq!(harness.responses().len(), 2);
 }
@@ -155,7 +157,7 @@ fn a_replica_accepts_a_cas_only_if_its_record_has_the_expected_digest() {
     receive_cas(&mut harness, &value(2, b"other"), CasMode::Store);
     assert_eq!((harness.responses(), harness.shell.row_batch.len()), (vec![CONFLICT], 0));
     receive_cas(&mut harness, &value(1, b"old"), CasMode::Store);
-    assert_eq!((harness.responses().len(), harness.shell.locks.len()), (1, 1), "no reply before commit");
+    assert_eq!((harness.responses().len(), harness.shell.locks.len()), (1, 1), "the row is not stored yet");
     harness.commit_batch(true);
     assert_eq!(harness.responses(), [CONFLICT, APPLIED]);
     // A duplicate of the accepted CAS is acknowledged again.
@@ -201,7 +203,8 @@ fn the_row_of_a_two_phase_cas_is_stored_only_after_the_decision_to_commit() {
         harness.commit_batch(true);
         assert_eq!(harness.responses()[1..].first(), is_commit.then_some(&APPLIED));
         assert!(harness.shell.locks.is_empty());
-        // A duplicate or late decision arrives.
+        // Another decision arrives when the row is no longer prepared. It is rejected with
+        // `Reason::NotReplica`, which is also used for outdated requests.
         receive(&mut harness, Message::CasDecision { request: REQUEST, prepared_id, is_commit: true });
         let rejection = Message::Failed { request: REQUEST, reason: Reason::NotReplica };
         assert_eq!(harness.responses().last(), Some(&rejection));
@@ -224,9 +227,10 @@ fn competing_primaries_do_not_deadlock() {
 }
 
 /// A primary repeats a CAS with `CasMode::Resolve` if the outcome of the first attempt is unknown. An
-/// ordinary CAS would be rejected in this situation, as `competing_primaries_do_not_deadlock` shows.
+/// ordinary CAS would be rejected rather than wait for this lock, as `competing_primaries_do_not_deadlock`
+/// shows.
 #[test]
-fn a_repeated_cas_waits_for_the_lock_even_if_the_holder_has_a_higher_priority() {
+fn a_repeated_cas_waits_for_the_lock_even_if_the_lock_holder_has_a_higher_priority() {
     let mut harness = Harness::with_nodes(3, |replicas| replicas[0] == NodeId(1) && replicas[2] == NodeId(3));
     harness.forward_from(2, Rmw::Add { delta: 1 }, (Consistency::Quorum, Consistency::Quorum));
     receive_cas(&mut harness, &Record::ABSENT, CasMode::Resolve);

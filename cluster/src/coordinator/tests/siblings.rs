@@ -60,13 +60,13 @@ fn values(record: &Record) -> Vec<&[u8]> {
 const DONE: Outcome = Outcome::Modified(RmwReply::Done);
 
 #[test]
-fn a_write_merges_the_siblings_of_the_replicas_and_waits_for_the_local_commit() {
+fn a_write_merges_the_siblings_from_other_replicas_and_waits_for_the_local_commit() {
     let mut harness = Harness::new();
     let remote = siblings(99, 7, Version::ZERO, b"theirs");
     let tag = put(&mut harness, &empty_context(), b"ours");
     let peer = harness.shell.sent[0].to.0;
     harness.serve(peer, &remote);
-    // The digests differ, so the coordinator fetches the record and repairs this node first.
+    // The digests differ, so this node first fetches the peer's record and repairs its own copy.
     harness.serve(peer, &remote);
     harness.commit_batch(true);
     assert_eq!(harness.shell.row_batch.len(), 1);
@@ -98,8 +98,7 @@ fn consecutive_writes_with_an_empty_context_each_add_a_sibling() {
 fn a_fallback_keeps_the_siblings_that_it_wrote_earlier_even_if_the_replicas_lack_them() {
     let mut harness = Harness::with_nodes(6, |replicas| !replicas.contains(&super::NodeId(1)));
     // A peer believes that all replicas are down, and forwards a `VC.SET` to this node. This node considers
-    // the replicas alive and reads from them, but they lack the sibling cell that this node has written
-    // earlier.
+    // the replicas alive and reads from them, but they lack the sibling cell that this node wrote earlier.
     let own = siblings(ACTOR, 7, Version::ZERO, b"before");
     harness.shell.record = Some(own);
     let mut bytes = Vec::new();
@@ -128,7 +127,7 @@ fn a_node_whose_store_has_failed_writes_no_siblings() {
 }
 
 #[test]
-fn the_row_is_newer_than_every_version_in_the_context() {
+fn the_written_row_is_newer_than_every_version_in_the_causal_context() {
     let mut harness = Harness::new();
     let ahead = (WALL_CLOCK.0 + 400) << 16;
     let seen = CausalContext::of(&value(ahead, b"set elsewhere"));
@@ -150,7 +149,7 @@ fn the_row_is_newer_than_every_version_in_the_context() {
 }
 
 #[test]
-fn a_context_beyond_the_allowed_clock_drift_is_rejected() {
+fn a_context_whose_version_is_too_far_in_the_future_is_rejected() {
     for (ahead_ms, is_rejected) in [(400, false), (600, true), (u64::MAX >> 20, true)] {
         let mut harness = Harness::new();
         let seen = CausalContext::of(&value((WALL_CLOCK.0 + ahead_ms) << 16, b"set elsewhere"));
@@ -172,7 +171,7 @@ fn a_context_beyond_the_allowed_clock_drift_is_rejected() {
 }
 
 #[test]
-fn many_siblings_are_reported_to_the_shell_and_counted() {
+fn a_write_that_reaches_the_sibling_warning_threshold_raises_an_alert_and_is_counted() {
     let mut harness = Harness::new();
     for count in 1..=SIBLINGS_WARN_THRESHOLD {
         put_everywhere(&mut harness);

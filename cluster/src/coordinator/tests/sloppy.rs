@@ -84,7 +84,7 @@ fn the_next_node_clockwise_is_the_fallback_and_counts_toward_the_quorum() {
     assert_eq!(harness.ack_state(tag), (3, true));
     assert!(
         harness.shell.hints.is_empty() && harness.hints_requested().is_empty(),
-        "one hint holder is enough"
+        "the fallback holds the hint, so no other node needs to store one"
     );
 }
 
@@ -210,11 +210,11 @@ fn a_hint_is_stored_immediately_for_a_replica_that_rejects_the_row_or_disconnect
     harness.commit_batch(true);
     harness.reject(2);
     harness.disconnect(3);
-    assert_eq!(harness.local_hints(), [NodeId(2), NodeId(3)], "the write failed, but this node has the row");
+    assert_eq!(harness.local_hints(), [NodeId(2), NodeId(3)], "this node has the row of the failed write");
 }
 
 #[test]
-fn a_coordinator_without_the_row_stores_the_hint_on_a_node_that_has_it() {
+fn a_coordinator_without_the_row_asks_a_node_with_the_row_to_store_the_hints() {
     let (mut harness, ring_order) = harness_with(|replicas| !replicas.contains(&NodeId(1)));
     harness.set(b"v", ONE);
     harness.serve(ring_order[1].0, &Record::ABSENT);
@@ -241,11 +241,11 @@ fn another_node_stores_the_hint_if_the_fallback_does_not_reply() {
     harness.commit_batch(true);
     harness.serve(ring_order[2].0, &Record::ABSENT);
     harness.advance_ms(2_000);
-    assert_eq!(harness.local_hints(), [ring_order[1]], "the fallback did not acknowledge");
+    assert_eq!(harness.local_hints(), [ring_order[1]], "the fallback did not acknowledge the row");
 }
 
 #[test]
-fn a_write_that_no_node_acknowledged_leaves_no_hint() {
+fn no_hint_is_stored_for_a_write_that_no_node_has_acknowledged() {
     let (mut harness, _) = harness_with(|replicas| !replicas.contains(&NodeId(1)));
     let tag = harness.set(b"v", ONE);
     harness.advance_ms(2_000);
@@ -269,7 +269,7 @@ fn hints_are_stored_immediately_if_too_many_writes_are_waiting_for_acks_in_the_b
     assert!(!harness.is_pending(tag));
     assert_eq!((harness.local_hints().len(), harness.shell.locks.len()), (4, 0));
     harness.advance_ms(2_000);
-    assert_eq!(harness.local_hints().len(), 6, "only the background write adds hints at its deadline");
+    assert_eq!(harness.local_hints().len(), 6, "only the first write was still waiting for acks");
     assert_eq!(harness.shell.dropped_hints, 0);
 }
 
@@ -335,8 +335,10 @@ fn a_fallback_is_the_primary_only_when_no_replica_is_alive() {
     assert_eq!(harness.outcome(tag), unavailable(2, 0));
 }
 
+/// A node that has just started, or whose process was just paused, does not know yet which peers are really
+/// down. Replicas that seem to be down may still be serving other primaries.
 #[test]
-fn just_after_a_start_or_a_long_pause_an_rmw_does_not_use_fallbacks_for_a_majority_of_replicas() {
+fn just_after_a_start_or_a_long_pause_an_rmw_fails_if_its_quorum_needs_fallbacks() {
     for has_resumed in [false, true] {
         let (mut harness, ring_order) = harness_with(|replicas| replicas[0] == NodeId(1));
         if has_resumed {
@@ -378,7 +380,7 @@ fn a_non_replica_that_receives_an_rmw_acts_as_a_fallback_and_stores_a_hint() {
 }
 
 #[test]
-fn an_increment_replies_and_unlocks_before_it_stores_hints_for_slow_replicas() {
+fn an_increment_ends_and_releases_its_lock_before_hints_are_stored_for_slow_replicas() {
     let mut harness = Harness::new();
     let tag = harness.rmw(&ADD, (QUORUM, QUORUM));
     harness.serve(2, &Record::ABSENT);
@@ -433,7 +435,8 @@ fn hints_from_peers_are_stored_unless_they_target_this_node() {
     }
 }
 
-/// Starts the hinted handoff of the harness's key to the node `target`.
+/// Starts the hinted handoff of the harness's key to the node `target`. The coordinator's API calls this a
+/// *replay* of the hint.
 fn start_handoff(harness: &mut Harness, target: u64) -> Tag {
     let (tag, name) = (harness.tag(), harness.key.clone());
     let key = KeyRef::new(0, name.as_bytes());
@@ -481,7 +484,7 @@ fn a_handoff_ends_when_the_target_has_the_record() {
 }
 
 #[test]
-fn a_handoff_waits_for_a_disk_read_and_ends_immediately_if_the_key_does_not_exist() {
+fn a_handoff_waits_for_its_disk_read_and_sends_nothing_if_the_key_does_not_exist() {
     let mut harness = Harness::new();
     harness.shell.record = None;
     let tag = start_handoff(&mut harness, 2);
@@ -524,7 +527,7 @@ fn a_node_uses_a_new_writer_id_each_time_a_majority_of_the_replicas_goes_down() 
     let mut used = vec![healthy];
     for _ in 0..3 {
         harness.disconnect(replicas[0].0);
-        assert_eq!(writer_id(&harness), healthy, "a majority still holds the earlier writes");
+        assert_eq!(writer_id(&harness), healthy, "a majority of the replicas is alive");
         harness.disconnect(replicas[1].0);
         assert!(!used.contains(&writer_id(&harness)));
         used.push(writer_id(&harness));

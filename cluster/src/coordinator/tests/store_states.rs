@@ -17,7 +17,7 @@ fn disk_full(needed: usize, with_space: usize) -> Outcome {
 }
 
 #[test]
-fn a_replica_with_a_full_disk_receives_no_values_and_a_fallback_stores_a_hint_for_it() {
+fn a_replica_with_a_full_disk_is_sent_no_new_values_and_a_fallback_stores_a_hint_for_it() {
     let mut harness = Harness::with_nodes(4, |replicas| replicas[0] == NodeId(1));
     let (full_replica, other) = (harness.replicas[1], harness.replicas[2]);
     let fallback = (2..=4).map(NodeId).find(|node| !harness.replicas.contains(node)).unwrap();

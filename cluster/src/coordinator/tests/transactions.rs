@@ -15,10 +15,11 @@ use crate::outcome::{Failure, Outcome};
 use crate::transaction::paxos::{Ballot, Decision, PaxosReply, PaxosRequest};
 use crate::transaction::{Intent, Part, TransactionId, TransactionMembers};
 
+/// The reply of a node that knows that the transaction has committed.
 pub(super) const COMMITTED: PaxosReply = PaxosReply::Decided(Decision::Commit);
 
 /// The part of a transaction that concerns `key`. The transaction has read `record` from that key, and writes
-/// a new value to it if `writes` is set.
+/// a new value to it if `is_written` is set.
 pub(super) fn part(key: &str, record: &Record, writes: bool) -> Part {
     let rows = if writes {
         Record::from_register(version(REQUESTED_AT.0), None, Some(b"new"))
@@ -33,7 +34,7 @@ pub(super) fn id(started_at: u64) -> TransactionId {
     TransactionId(Version { hlc: Hlc(started_at), node: 2 })
 }
 
-/// Describes a transaction in which nodes 1, 2 and 3 all take part and vote on the outcome.
+/// The members of a transaction in which nodes 1, 2 and 3 all take part and vote on the outcome.
 pub(super) fn members() -> TransactionMembers {
     let nodes: Vec<NodeId> = (1..=3).map(NodeId).collect();
     TransactionMembers { acceptors: nodes.clone(), nodes, slot: 0, epoch: 0 }
@@ -143,6 +144,7 @@ fn with_three_replicas_a_transaction_commits_in_two_round_trips() {
     assert!(harness.requests(2).is_empty(), "no vote is requested before this node's vote is on disk");
     harness.commit_batch(true);
     assert!(harness.shell.log.len() == 2 && harness.shell.row_batch.is_empty());
+    // The vote of node 2 is *decisive*: together with this node's vote, it forms a majority.
     harness.reply_to_paxos(2, PaxosRequest::Commit { is_decisive: true }, COMMITTED);
     assert!(harness.shell.row_batch.len() == 2 && harness.is_pending(tag));
     harness.commit_batch(true);
@@ -241,7 +243,7 @@ fn at_level_one_the_rows_are_written_without_a_prepare_phase() {
 }
 
 #[test]
-fn a_coordinator_with_a_full_disk_commits_with_the_other_replicas() {
+fn a_coordinator_with_a_full_disk_commits_with_the_votes_of_the_other_replicas() {
     let mut harness = Harness::new();
     harness.core.set_store_health(StoreHealth::Full);
     let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
@@ -261,7 +263,7 @@ fn a_coordinator_with_a_full_disk_commits_with_the_other_replicas() {
 }
 
 #[test]
-fn a_replica_counts_toward_the_write_level_only_after_it_has_acknowledged_every_key() {
+fn a_replica_counts_toward_the_write_quorum_only_after_it_has_acknowledged_every_key() {
     let mut harness = Harness::new();
     let (tag, parts) = (harness.tag(), harness.two_writes(&Record::ABSENT));
     harness.core.commit(&mut harness.shell, harness.now, tag, parts, (ONE, ONE), false, None);
@@ -275,7 +277,7 @@ fn a_replica_counts_toward_the_write_level_only_after_it_has_acknowledged_every_
 }
 
 #[test]
-fn a_replica_that_rejects_the_prepare_request_or_is_slow_is_sent_the_rows_after_the_commit() {
+fn after_the_commit_the_rows_are_sent_to_a_replica_that_was_slow_or_refused_to_prepare() {
     for is_rejecting in [true, false] {
         let mut harness = Harness::new();
         harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
@@ -312,7 +314,7 @@ fn keys_on_different_nodes_each_need_a_majority_of_their_own_replicas() {
     assert_eq!(Intent::decode(bytes).unwrap().parts.len(), 1, "a participant receives only its own keys");
     harness.reply_prepared(local_key_replica);
     harness.reply_prepared(remote_key_replicas[0]);
-    assert!(harness.shell.log_batch.is_empty(), "one of three is not a majority");
+    assert!(harness.shell.log_batch.is_empty(), "only one replica of the remote key has prepared");
     harness.reply_prepared(remote_key_replicas[1]);
     harness.commit_batch(true);
     assert!(harness.requests(remote_key_replicas[0]).is_empty(), "the outcome is not decided yet");
@@ -393,7 +395,7 @@ fn a_prepare_request_can_be_canceled_while_it_waits_for_a_lock_or_for_the_disk()
 }
 
 #[test]
-fn the_deadline_of_a_transaction_is_extended_once_if_it_gets_a_lock_that_it_has_waited_for() {
+fn a_transaction_gets_one_deadline_extension_if_it_is_granted_a_lock_after_waiting() {
     let mut harness = Harness::new();
     let timeout_ms = u64::try_from(harness.core.env.config.timeout.as_millis()).unwrap();
     let parts = harness.two_writes(&Record::ABSENT);
@@ -408,5 +410,6 @@ fn the_deadline_of_a_transaction_is_extended_once_if_it_gets_a_lock_that_it_has_
     harness.advance_ms(timeout_ms);
     assert!(harness.is_pending(tag));
     harness.advance_ms(timeout_ms);
+    // A transaction that times out before any node has voted has had no effect, and fails with `NoPrimary`.
     assert_eq!(harness.outcome(tag), Outcome::Failed(Failure::NoPrimary));
 }

@@ -31,8 +31,8 @@ impl Harness {
         self.core.on_peer_activity(NodeId(node));
     }
 
-    /// Advances the clock by `time`, and calls `Coordinator::tick` at regular intervals as a running worker
-    /// would.
+    /// Advances the clock by `duration`, and calls `Coordinator::tick` at regular intervals as a running
+    /// worker would.
     pub(super) fn run_for(&mut self, time: Duration) {
         let end = self.now.mono + time;
         while self.now.mono < end {
@@ -64,7 +64,7 @@ fn a_peer_with_a_stalled_link_is_skipped_until_it_responds() {
     assert!(!harness.is_live(frozen));
     let before = harness.requests(frozen).len();
     harness.set(b"w", QUORUM);
-    assert_eq!(harness.requests(frozen).len(), before, "a fallback replaces the frozen peer");
+    assert_eq!(harness.requests(frozen).len(), before, "a fallback replaces the stalled peer");
     assert_eq!(harness.core.statistics().fallback_writes, 1);
     harness.thaw(frozen);
     assert!(harness.is_live(frozen));
@@ -86,13 +86,15 @@ fn a_worker_detects_an_unresponsive_peer_even_if_no_operation_is_in_flight() {
     assert!(!harness.is_live(2) && harness.is_live(3));
 }
 
+/// If no peer responds, the peers need not be at fault: this node may be cut off from the network, or the
+/// peers may share a disk that is briefly slow.
 #[test]
 fn if_all_peers_stall_they_are_skipped_only_after_the_full_stall_timeout() {
     let mut harness = Harness::new();
     harness.set(b"v", QUORUM);
     harness.freeze([2, 3]);
     harness.run_for(STALL_TIMEOUT - CHECK_DELAY_MAX);
-    assert!(harness.is_live(2) && harness.is_live(3), "all peers may just be waiting for one slow disk");
+    assert!(harness.is_live(2) && harness.is_live(3), "the stall timeout has not passed yet");
     harness.run_for(2 * CHECK_DELAY_MAX);
     assert!(!harness.is_live(2) && !harness.is_live(3));
     let tag = harness.set(b"w", QUORUM);
@@ -107,12 +109,12 @@ fn if_all_peers_stall_they_are_skipped_only_after_the_full_stall_timeout() {
 }
 
 #[test]
-fn an_rmw_on_an_unresponsive_primary_fails_over_within_a_second() {
+fn an_rmw_that_was_forwarded_to_an_unresponsive_primary_fails_over_within_a_second() {
     let mut harness = Harness::with_nodes(3, |replicas| replicas[0] == NodeId(2) && replicas[1] == NodeId(3));
     let first = harness.rmw(&APPEND, (QUORUM, QUORUM));
     harness.freeze([2]);
     harness.run_for(UNRESPONSIVE_AFTER + CHECK_DELAY_MAX);
-    assert!(harness.is_pending(first), "the first primary may still reply");
+    assert!(harness.is_pending(first), "the original primary may still reply");
     assert!(harness.requests(3).is_empty());
     let second = harness.rmw(&APPEND, (QUORUM, QUORUM));
     assert!(matches!(harness.requests(3)[..], [(_, Message::Rmw { .. })]), "the next replica is the primary");
@@ -143,7 +145,7 @@ fn operations_in_flight_stop_waiting_for_a_peer_after_the_stall_timeout() {
     harness.freeze([2]);
     harness.run_for(STALL_TIMEOUT + CHECK_DELAY_MAX);
     assert_eq!(harness.outcome(all), timeout(3, 2));
-    assert_eq!(harness.ack_state(write), (2, true), "the count for WAIT is final");
+    assert_eq!(harness.ack_state(write), (2, true), "the write waits for no further acknowledgment");
     assert_eq!(harness.shell.hints.len(), 2, "a hint for node 2 is stored for each of the two writes");
 }
 
@@ -205,6 +207,7 @@ fn a_forwarded_rmw_past_its_deadline_is_not_started() {
     let mut harness = Harness::new();
     let now = harness.now.wall;
     receive_increment(&mut harness, 5, UnixMillis(now.0 - 1));
+    // `Reason::NotReplica` is also used to reject a request that is outdated.
     assert_eq!(harness.responses(), [Message::Failed { request: RequestId(5), reason: Reason::NotReplica }]);
     assert!(harness.shell.row_batch.is_empty() && harness.shell.locks.is_empty());
     receive_increment(&mut harness, 6, now);
@@ -229,7 +232,7 @@ fn an_rmw_whose_deadline_passed_during_a_pause_of_the_primary_is_not_started() {
 }
 
 #[test]
-fn a_command_that_gets_its_lock_after_the_stall_timeout_does_not_wait_for_the_stalled_replica() {
+fn an_rmw_that_gets_its_lock_after_the_stall_timeout_does_not_wait_for_the_stalled_replica() {
     let mut harness = Harness::new();
     harness.disconnect(3);
     let tags = [(); 2].map(|()| harness.rmw(&APPEND, (QUORUM, QUORUM)));

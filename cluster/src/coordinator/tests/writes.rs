@@ -20,6 +20,7 @@ fn a_write_goes_to_all_replicas_and_succeeds_when_a_majority_has_it() {
     assert!(harness.is_pending(tag));
     harness.serve(3, &Record::ABSENT);
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
+    // `ack_state` returns the number of acknowledgments, and whether that number is final.
     assert_eq!(harness.ack_state(tag), (2, false));
     harness.serve(2, &Record::ABSENT);
     assert_eq!(harness.ack_state(tag), (3, true));
@@ -96,7 +97,7 @@ fn the_timeout_of_a_write_restarts_when_a_replica_reports_that_it_is_still_proce
 }
 
 #[test]
-fn a_write_ends_early_when_its_level_cannot_be_met_any_more() {
+fn a_write_fails_before_its_deadline_once_its_consistency_level_can_no_longer_be_met() {
     let mut harness = Harness::new();
     let tag = harness.set(b"v", QUORUM);
     harness.commit_batch(true);

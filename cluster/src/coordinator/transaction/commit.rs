@@ -5,7 +5,8 @@
 //! read and the rows that it writes. The *participants* are the nodes that are asked to prepare the
 //! transaction. The *acceptors* are the replicas of one of its keys, which vote on the outcome. The *read
 //! level* and the *write level* are the consistency levels that the client has chosen for reads and for
-//! writes.
+//! writes. A transaction has *fresh reads* if it has read all its keys at the read level, rather than from a
+//! single replica.
 //!
 //! 1. **Validate.** The coordinator locks all keys on its own node. If it is a replica of a key, it also
 //!    checks that the key has not changed since the transaction read it.
@@ -25,10 +26,10 @@
 //! If a key has changed, the attempt has no effect and the caller must run the transaction again
 //! ([`Outcome::Stale`]).
 //!
-//! If so many of a key's replicas are down that a quorum needs fallbacks, that key is prepared without
-//! validation. The transaction is then still atomic, but it is not isolated from concurrent writes of that
-//! key. At the write level ONE, steps 2 and 3 are skipped. A read-only transaction ends after step 2, and
-//! persists nothing.
+//! If a key's quorum needs fallbacks, because a majority of its replicas is down, that key is prepared
+//! without validation. The transaction is then still atomic, but it is not isolated from concurrent writes of
+//! that key. At the write level ONE, steps 2 and 3 are skipped. A read-only transaction ends after step 2,
+//! and persists nothing.
 
 mod apply;
 mod decide;
@@ -58,16 +59,16 @@ use crate::time::{MonoMicros, Now};
 use crate::transaction::paxos::{Decision, Proposer};
 use crate::transaction::{Part, TransactionId, TransactionMembers};
 
-/// The tag of the prepare requests. A tag, called `round` in the code, is a number that is embedded in a
-/// request ID, so that a reply can be matched to the step that sent the request. (It is unrelated to the type
-/// [`Tag`], which identifies a whole operation.) The tag 1 is taken by [`VALIDATING`].
+/// The round number of the prepare requests. A *round number* is embedded in each request ID, so that a reply
+/// can be matched to the step that sent the request. Round 1 is [`VALIDATE_ROUND`].
 const PREPARING: u8 = 2;
-/// The tag of the requests to vote for *commit*.
+/// The round number of the requests to vote for *commit*.
 const VOTING: u8 = 3;
-/// The tag of the requests that announce the decision.
+/// The round number of the requests that announce the decision.
 const DECIDING: u8 = 4;
-/// The tag of the first request that sends rows to a node that holds no intent. Each further request to that
-/// node uses the next higher tag, so that a duplicate reply is not mistaken for the reply to another request.
+/// The round number of the first request that sends rows to a node that holds no intent. Each further request
+/// to that node uses the next higher number, so that a duplicate reply is not mistaken for the reply to
+/// another request.
 const SENDING_ROWS: u8 = 5;
 
 impl Coordinator {
@@ -139,7 +140,7 @@ enum Phase {
 #[derive(Debug)]
 struct KeyProgress {
     replicas: Replicas,
-    /// The replicas that are asked to prepare.
+    /// The replicas that are asked to prepare the transaction.
     participants: u8,
     /// Counts the replicas that have prepared the transaction.
     prepared: Quorum,
@@ -203,7 +204,7 @@ pub(crate) struct CommitOp {
     /// a large transaction extra time, in proportion to the number of bytes that it writes.
     allowed_until: MonoMicros,
     /// Whether the transaction gets more time when it reaches its deadline. The value starts as `None`. It
-    /// becomes `Some(true)` if the transaction is granted a lock that it has waited for, because that is a
+    /// becomes `Some(true)` when the transaction is granted a lock after waiting for it, because that is a
     /// sign of progress. When the first deadline is reached, the value becomes `Some(false)` and no longer
     /// changes, so the deadline is extended at most once.
     may_extend_deadline: Option<bool>,
@@ -260,6 +261,8 @@ impl CommitOp {
                 () if part.writes() && write >= Consistency::Quorum => replicas.live_contacts(),
                 () => 0,
             };
+            // A replica that is not asked to prepare counts as failed. However, if no replica is asked, the
+            // key needs no prepare phase, and all its replicas count as prepared.
             for index in (0..replicas.len()).filter(|&index| participants & bit(index) == 0) {
                 if participants == 0 { prepared.ack(index) } else { prepared.fail(index) }
             }
@@ -286,7 +289,7 @@ impl CommitOp {
         self.validate_from(cx, 0)
     }
 
-    /// Validates the keys for which this node is a replica, starting at index `first` of `parts`. If no key
+    /// Validates the keys for which this node is a replica, starting at `first_index` in `parts`. If no key
     /// has changed, starts the prepare phase.
     fn validate_from(&mut self, cx: &mut Context<'_>, first: usize) -> Action {
         let local = cx.env.config.node;
@@ -313,15 +316,15 @@ impl CommitOp {
                 self.is_abstaining = true;
                 self.prepare(cx)
             }
-            // Keep the locks, so that the keys cannot change between the next attempt's local reads and its
-            // validation.
+            // The key has changed. Keep the locks, so that the keys cannot change between the next attempt's
+            // local reads and its validation.
             _ => self.retry(cx, false),
         }
     }
 
-    /// Cancels the attempt, so that the transaction runs again with reads at the read level. All locks are
-    /// released, because such reads wait for the intents of other transactions, and those transactions may
-    /// need the locks.
+    /// Cancels the attempt, so that the transaction runs again with fresh reads, that is, with reads at the
+    /// read level. All locks are released, because such reads wait for the intents of other transactions, and
+    /// those transactions may need the locks.
     fn retry_with_fresh_reads(&mut self, cx: &mut Context<'_>) -> Action {
         self.cancel(cx);
         self.retry(cx, true)
@@ -372,18 +375,18 @@ impl CommitOp {
         }
     }
 
-    /// Returns the action to take in place of `action`. If `action` would finish the operation of a committed
-    /// transaction, the outcome is reported but the operation continues in the background until the other
-    /// replicas have the rows. Any other action is returned unchanged.
+    /// Keeps the operation of a committed transaction alive after it has reported its outcome, so that the
+    /// other replicas still get the rows. For such a transaction, `Action::Finish` is replaced with
+    /// `Action::Background`. Any other action is returned unchanged.
     fn finalize(&mut self, cx: &mut Context<'_>, action: Action) -> Action {
         let Action::Finish(outcome) = action else { return action };
         assert!(!self.has_reported_outcome, "a transaction reports its outcome only once");
         self.has_reported_outcome = true;
         // After a timeout, list elements that the transaction pushed may be stored on other replicas but not
         // on this node. This node must then switch to a new *writer ID*, the ID with which it labels the
-        // elements that it pushes. A pop removes all elements with one writer ID up to a position, so under
-        // the old ID it could remove an element that this node has never seen (see
-        // `CoordinatorConfig::writer_id`).
+        // elements that it pushes. A pop removes all elements that have a given writer ID, up to some
+        // position in the list. If this node kept the old ID, a later pop could therefore remove an element
+        // that this node has never seen (see `CoordinatorConfig::writer_id`).
         if matches!(outcome, Outcome::Failed(Failure::Timeout { .. })) {
             cx.env.rotate_writer_id();
         }
@@ -470,6 +473,8 @@ impl Operation for CommitOp {
         if is_extended || cx.now.mono < self.allowed_until {
             return Action::Wait;
         }
+        // A transaction that can still be canceled has had no effect. `NoPrimary` tells the client so, with
+        // an `-UNAVAILABLE` error. Otherwise the outcome is unknown.
         let action = if self.may_cancel() { Action::fail(Failure::NoPrimary) } else { self.time_out() };
         self.finalize(cx, action)
     }

@@ -34,10 +34,10 @@ impl KeyLocks {
     /// Acquires the locks that are not held yet. `rank` is the transaction's priority under the wait-die
     /// rule, which prevents deadlock: the lower the rank, the higher the priority.
     ///
-    /// `first_policy` determines which other operations the transaction may wait for while it holds no lock,
-    /// and `rest_policy` applies once it holds one. If the request for a lock is rejected while the
-    /// transaction holds other locks, this method releases all locks and starts over, beginning with the lock
-    /// that it did not get.
+    /// `policy_without_locks` determines which other operations the transaction may wait for while it holds
+    /// no lock, and `policy_with_locks` applies once it holds at least one. If the request for a lock is
+    /// rejected while the transaction holds other locks, this method releases all locks and starts over,
+    /// beginning with the lock that it did not get.
     pub(super) fn acquire(
         &mut self,
         cx: &mut Context<'_>,

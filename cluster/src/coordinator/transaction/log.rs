@@ -11,7 +11,7 @@
 //!         a chunk of the encoded intent                from index 1 on
 //! ```
 //!
-//! The last chunk of an intent is recognized by being shorter than [`CHUNK_BYTES`], and may be empty. The
+//! Every chunk has [`CHUNK_BYTES`] bytes, except that the last chunk is always shorter and may be empty. The
 //! chunks of one intent may be written in separate batches, so a crash can leave some of them missing. A node
 //! acknowledges an intent only after all chunks are on disk, so it can safely ignore an incomplete intent
 //! when it restarts.
@@ -141,10 +141,11 @@ impl TransactionTable {
 }
 
 impl LoggedTransaction {
+    /// Decodes the log entries into an entry of the transaction table.
     fn into_entry(self) -> Result<Entry, Malformed> {
-        // The nodes of the transaction are stored both with the Paxos record and in the intent. If the log
-        // has neither the record nor a complete intent, `members` stays empty. The first periodic check of
-        // the table then deletes the entry and its chunks.
+        // The transaction's `members` are stored both with the Paxos record and in the intent. If the log has
+        // neither the record nor a complete intent, `members` stays empty. The first periodic check of the
+        // table then deletes the table entry, and deletes its chunks from the log.
         let members = TransactionMembers { acceptors: Vec::new(), nodes: Vec::new(), slot: 0, epoch: 0 };
         let mut entry = Entry::new(members, None, Timing::default());
         entry.logged_chunks = self.last_index;

@@ -6,7 +6,7 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `commit` | how the coordinator has a transaction prepared, decided and applied |
+//! | `commit` | how the coordinator runs the prepare, vote and apply phases |
 //! | `prepare` | how a participant locks and validates the keys that it stores |
 //! | `table` | the table of a node's unfinished transactions, and the keys that their intents block |
 //! | `participant` | how a node persists an intent and its Paxos votes, and applies or discards the intent |
@@ -34,8 +34,8 @@ use self::reads::BlockedRead;
 use crate::coordinator::shell::LogKey;
 use crate::time::MonoMicros;
 
-/// The transaction state that each worker keeps for itself. The rest is in the [`TransactionTable`], which
-/// all workers of a node share.
+/// The transaction state that each worker keeps for itself. All other transaction state is in the
+/// [`TransactionTable`], which all workers of a node share.
 #[derive(Debug, Default)]
 pub(crate) struct WorkerTransactionState {
     /// When this worker next checks the table for transactions that need recovery; `None` if the table was

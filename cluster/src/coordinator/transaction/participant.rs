@@ -53,8 +53,9 @@ pub(super) struct PendingWrite {
     is_canceled: bool,
 }
 
-/// A selection of the three steps that a write can consist of: logging the intent, logging the record, and
-/// applying the transaction's rows. The steps must reach the disk in that order.
+/// Which of three possible steps a [`PendingWrite`] performs: writing the intent to the transaction log,
+/// writing the record to that log, and applying the transaction's rows. The steps must reach the disk in that
+/// order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Steps {
     logs_intent: bool,
@@ -68,9 +69,9 @@ impl Environment {
         Duration::from_millis((bytes / BYTES_PER_MS) as u64)
     }
 
-    /// The timeouts of an entry that is created at `now` for a transaction that writes `bytes` bytes.
-    /// Recovery starts shortly before the transaction counts as in doubt. Once the transaction is in doubt,
-    /// operations on its keys stop waiting for it and fail.
+    /// The initial recovery state of an entry that is created at `now` for a transaction that writes `bytes`
+    /// bytes. Recovery starts shortly before the transaction counts as in doubt. Once the transaction is in
+    /// doubt, operations on its keys stop waiting for it and fail.
     pub(super) fn new_timing(&self, now: MonoMicros, bytes: usize) -> Timing {
         let recover_at = now + self.config.timeout / 2 + self.time_to_write(bytes);
         Timing { recover_at, in_doubt_at: recover_at + self.config.timeout / 8, ..Timing::default() }
@@ -135,8 +136,8 @@ impl Environment {
         })
     }
 
-    /// Calls `handle` to compute a new record and a reply from the entry of transaction `id`, and starts to
-    /// persist that record. Returns the reply if it is available immediately.
+    /// Calls `compute_update` to compute a new record and a reply from the entry of transaction `id`, and
+    /// starts to persist that record. Returns the reply if it is available immediately.
     fn start_write(
         &mut self,
         shell: &mut dyn Shell,
@@ -180,6 +181,8 @@ impl Environment {
                 return None;
             }
         }
+        // Release the intent if it has been applied or aborted. Without a decision, release it only if the
+        // coordinator has canceled it, or if the write for the prepare request has failed.
         let is_resolved = match entry.record.decision {
             _ if has_applied => true,
             Some(Decision::Commit) => write.failure.is_none(),
@@ -198,7 +201,8 @@ impl Environment {
         Some((write.requester, content))
     }
 
-    /// The steps that must be written next, so that the state of `entry` on disk eventually matches `record`.
+    /// The steps that must be performed next, so that the state of `entry` on disk eventually matches
+    /// `record`.
     ///
     /// A batch is atomic, so all steps usually go into the same batch. However, the store may put a large
     /// value into a separate batch, which could reach the disk out of order. If the intent or its rows are
@@ -281,7 +285,7 @@ impl Environment {
         results
     }
 
-    /// Drops the intent of transaction `id` and releases its locks. Also removes the entry, unless the entry
+    /// Drops the intent of transaction `id` and releases its locks. Also removes the entry, unless its record
     /// holds a promise, a vote or a decision.
     fn release_intent(&mut self, shell: &mut dyn Shell, state: &mut State, id: TransactionId) {
         if let Some(mut intent) = self.config.transactions.take_intent(state, id) {
@@ -339,7 +343,7 @@ impl Environment {
 }
 
 impl Entry {
-    /// Records that the steps of `write` have been stored.
+    /// Updates the entry after the store has completed the steps of `write`.
     fn on_written(&mut self, write: &PendingWrite) {
         if let Some(intent) = self.intent.as_mut().filter(|_| write.steps.logs_intent) {
             intent.unlogged_bytes = None;
@@ -354,7 +358,7 @@ impl Entry {
             (&self.learned_decision, write.record.decision, is_decided)
         {
             let learned = *learned_decision.get_or_init(|| decision);
-            assert_eq!(learned, decision, "a transaction has one outcome");
+            assert_eq!(learned, decision, "a transaction has only one outcome");
         }
     }
 }

@@ -23,8 +23,8 @@ use crate::node::NodeId;
 use crate::time::Now;
 use crate::transaction::{Intent, Part, TransactionId};
 
-/// The tag of the local reads that validate the keys. A tag, called `round` in the code, is a number that is
-/// embedded in a request ID, so that a result can be matched to the step that requested it.
+/// The round number of the local reads that validate the keys. A *round number* is embedded in each request
+/// ID, so that a result can be matched to the step that requested it.
 pub(super) const VALIDATING: u8 = 1;
 
 /// The result of comparing a key's current record with the record that the transaction read.
@@ -39,9 +39,9 @@ pub(super) enum Validation {
 /// Validates the key of `part`, which must be locked. Returns `None` if the record must first be read from
 /// disk. The caller then passes the result of that read to [`validate_response`].
 ///
-/// If the transaction writes the key, this call also protects concurrent blind writes from being lost. When
-/// such a write arrives later with an older version than the transaction's rows, this node reports it as
-/// superseded, and the node that coordinates the write resends it with a newer version.
+/// If the transaction writes the key, this call also protects concurrent blind writes from being lost. If a
+/// blind write arrives after this call and has an older version than the transaction's rows, this node
+/// reports it as superseded, and the node that coordinates the write resends it with a newer version.
 pub(super) fn validate(cx: &mut Context<'_>, part: &Part, quorum_mode: QuorumMode) -> Option<Validation> {
     let (key, table) = (part.key(), &cx.env.config.transactions);
     if let Some(reason) = table
@@ -80,6 +80,8 @@ impl Coordinator {
         (link, request): (LinkId, RequestId),
         bytes: &[u8],
     ) {
+        // An invalid request gets the same reply as a request that arrives while this node is overloaded. In
+        // both cases, the coordinator only needs to know that this node has not prepared.
         let intent = Intent::decode(bytes).ok().filter(|intent| intent.id.coordinator() == coordinator);
         let Some(intent) = intent.filter(|_| self.overload_error().is_none()) else {
             return shell.respond(link, &Message::Failed { request, reason: Reason::Overloaded });
@@ -143,7 +145,7 @@ impl PrepareOp {
         }
     }
 
-    /// Validates the keys, starting at index `first` of the intent's `parts`. If no key has changed, prepares
+    /// Validates the keys, starting at `first_index` in the intent's `parts`. If no key has changed, prepares
     /// the transaction.
     fn validate_from(&mut self, cx: &mut Context<'_>, first: usize) -> Action {
         let parts = self.intent.parts.iter().enumerate().skip(first);
@@ -164,6 +166,8 @@ impl PrepareOp {
             cx.shell.respond(link, &Message::Prepared { request });
             return Action::Remove;
         };
+        // Reject the request if it was routed by a former ring, or if this node does not take part in the
+        // transaction.
         if members.epoch < cx.env.fence_epoch || !members.nodes.contains(&cx.env.config.node) {
             return self.reject(cx, Validation::Failed(Reason::NotReplica));
         }
@@ -217,7 +221,7 @@ impl Operation for PrepareOp {
                     validation => self.reject(cx, validation),
                 }
             }
-            (None, other) => unreachable!("a prepare that waits for a lock has received {other:?}"),
+            (None, other) => unreachable!("unexpected input while waiting for a lock: {other:?}"),
         }
     }
 

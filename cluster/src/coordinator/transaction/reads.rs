@@ -1,10 +1,11 @@
-//! A read at QUORUM or ALL waits until the intents on its key have been applied or discarded.
+//! How reads wait for transactions. A read at QUORUM or ALL waits until the intents on its key have been
+//! applied or discarded.
 //!
-//! Once any row of a transaction is visible, the following holds for each key that the transaction writes:
-//! there is a majority of the key's replicas in which each replica has applied the transaction or holds its
-//! intent. A later quorum read overlaps that majority, so once one read has seen a write of the transaction,
-//! later reads see all of its writes. A read waits only for intents that existed when it arrived, so a steady
-//! flow of new transactions cannot delay it forever.
+//! Once any row of a transaction is visible, every key that the transaction writes has a majority of
+//! replicas, each of which has either applied the transaction or stored its intent. A later quorum read
+//! overlaps that majority, so once one read has seen a write of the transaction, later reads see all of its
+//! writes. A read waits only for intents that existed when it arrived, so a steady flow of new transactions
+//! cannot delay it forever.
 
 use std::time::Duration;
 
@@ -35,11 +36,11 @@ pub(super) struct BlockedRead {
 
 impl Environment {
     /// Like [`Shell::read`], but a read at QUORUM or ALL first waits until the intents on `key` have been
-    /// applied or discarded.
+    /// applied or discarded. Returns `None` if the result will be delivered later.
     ///
     /// The read fails if one of these intents belongs to a transaction that is in doubt. As an exception, a
     /// read with a sloppy quorum ignores an intent whose outcome cannot be learned because of a [network
-    /// partition](super::table::Timing::is_partitioned).
+    /// partition](super::table::RecoveryState::is_partitioned).
     pub(crate) fn read_committed(
         &mut self,
         shell: &mut dyn Shell,

@@ -32,7 +32,8 @@ use crate::transaction::{TransactionId, TransactionMembers};
 /// How often a worker checks the transaction table for transactions that need recovery, as long as the table
 /// is not empty.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
-/// Nodes start recovery one after another at this interval, so that their ballots rarely compete.
+/// The nodes of a transaction start its recovery one after another, at this interval, so that their ballots
+/// rarely compete.
 const STAGGER_INTERVAL: Duration = Duration::from_millis(40);
 /// The longest delay before a node starts recovery, as a multiple of [`STAGGER_INTERVAL`].
 const STAGGER_STEPS_MAX: usize = 6;
@@ -44,12 +45,12 @@ const BACKOFF_DOUBLINGS_MAX: u32 = 4;
 /// to an acceptor that is being removed from the ring, and to a coordinator that is not in the ring.
 const DEPARTURE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The tag of the requests of Paxos phase 1. A tag, called `round` in the code, is a number that is embedded
-/// in a request ID, so that a reply can be matched to the step that sent the request.
+/// The round number of the requests of Paxos phase 1. A *round number* is embedded in each request ID, so
+/// that a reply can be matched to the step that sent the request.
 const PROMISING: u8 = 1;
-/// The tag of the requests of Paxos phase 2.
+/// The round number of the requests of Paxos phase 2.
 const ACCEPTING: u8 = 2;
-/// The tag of the requests that announce the decision.
+/// The round number of the requests that announce the decision.
 const ANNOUNCING: u8 = 3;
 
 impl Timing {
@@ -84,7 +85,7 @@ impl Environment {
         node == self.config.node || self.is_alive(node)
     }
 
-    /// Whether `node` has left the cluster since `members`, the nodes of a transaction, were chosen.
+    /// Whether `node` has left the cluster since a transaction's `members` were chosen.
     fn has_left(&self, node: NodeId, members: &TransactionMembers) -> bool {
         !self.is_reachable(node) && self.epoch >= members.epoch && !self.ring.contains(node)
     }
@@ -208,7 +209,7 @@ impl Coordinator {
         self.env.schedule_check(now.mono);
     }
 
-    /// Resumes blocked reads, and begins the recoveries that are due.
+    /// Resumes blocked reads, and starts the recovery attempts that are due.
     pub(in crate::coordinator) fn tick_transactions(&mut self, shell: &mut dyn Shell, now: Now) {
         if self.env.transaction_state.check_at.take_if(|at| *at <= now.mono).is_some() {
             self.check_transactions(shell, now);
@@ -250,7 +251,7 @@ pub(crate) struct RecoveryOp {
     sequence: u64,
     ballot: Ballot,
     proposer: Proposer,
-    /// The tag of the current request: [`PROMISING`], [`ACCEPTING`] or [`ANNOUNCING`].
+    /// The round number of the current request: [`PROMISE_ROUND`], [`ACCEPT_ROUND`] or [`ANNOUNCE_ROUND`].
     round: u8,
     /// The nodes that have not yet replied to the current request.
     awaited: Vec<NodeId>,
@@ -261,13 +262,14 @@ pub(crate) struct RecoveryOp {
 }
 
 impl RecoveryOp {
-    /// Runs `inspect` on the table entry that is being recovered, unless that entry has been deleted.
+    /// Runs `access` on the table entry that is being recovered, unless that entry has been deleted.
     fn with_entry<T>(&self, cx: &Context<'_>, inspect: impl FnOnce(&mut Entry) -> T) -> Option<T> {
         let mut state = cx.env.config.transactions.lock();
         state.entries.get_mut(&self.id).filter(|entry| entry.sequence == self.sequence).map(inspect)
     }
 
-    /// Starts the next phase of the recovery by sending the request `step`, with the tag `round`, to `nodes`.
+    /// Starts the next phase of the recovery by sending the request `step`, with the number `round`, to
+    /// `nodes`.
     fn send_round(
         &mut self,
         cx: &mut Context<'_>,

@@ -3,8 +3,8 @@
 //! An intent protects its keys in two ways. First, it holds their locks, so that other writers wait in the
 //! lock queues. Second, its keys are listed in an index, which is checked by every quorum read and by every
 //! transaction that validates a key. The locks are released once the transaction is [in
-//! doubt](Timing::in_doubt_at), and do not survive a restart. The index entries last until the intent is
-//! applied or discarded.
+//! doubt](RecoveryState::in_doubt_at), and do not survive a restart. A key stays in the index until the
+//! intent is applied or discarded.
 //!
 //! The table also lists the *reserved* keys. A primary reserves a key while the outcome of its
 //! compare-and-set on that key is unknown, so that no other write of the key is accepted in the meantime.
@@ -24,7 +24,7 @@ use crate::time::MonoMicros;
 use crate::transaction::paxos::{Ballot, Decision, TransactionRecord};
 use crate::transaction::{Part, TransactionId, TransactionMembers};
 
-/// The number of buckets in `TransactionTable::filter`.
+/// The number of buckets in `TransactionTable::blocked_key_counts`.
 const FILTER_BUCKETS: usize = 4_096;
 
 /// The unfinished transactions of a node, as described in the [module documentation](self). Each node has one
@@ -84,7 +84,7 @@ pub(super) struct HeldIntent {
     pub(super) unlogged_bytes: Option<Vec<u8>>,
 }
 
-/// The timeouts and recovery state of an entry.
+/// The timeouts of a transaction on this node, and the state of this node's attempts to recover it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Timing {
     /// From this time on, the transaction counts as in doubt, and operations no longer wait for its intent.
@@ -142,7 +142,7 @@ impl TransactionTable {
         self.len() == 0
     }
 
-    /// Whether an intent remains from a transaction that began before `epoch`.
+    /// Whether the table holds the intent of a transaction that began before the ring epoch `epoch`.
     pub(crate) fn has_intent_before(&self, epoch: u64) -> bool {
         self.lock().entries.values().any(|entry| entry.intent.is_some() && entry.members.epoch < epoch)
     }
@@ -157,9 +157,9 @@ impl TransactionTable {
         entry.sequence = state.inserted_count;
         if let Some(intent) = &entry.intent {
             // An intent that was loaded after a restart holds no locks, so a writer cannot wait for it in a
-            // lock queue. Instead, the writer waits when it reads the key from a quorum before it retries.
-            // Such an intent must therefore block reads of all its keys, including those that it does not
-            // write.
+            // lock queue. Instead, the writer is rejected, and reads the key from a quorum before it retries.
+            // For that read to wait, such an intent must block reads of all its keys, including the keys that
+            // it does not write.
             let has_no_locks = intent.locks.is_empty();
             for part in intent.parts.iter().filter(|part| part.needs_validation) {
                 let (hash, blocks_reads) = (part.key().hash64(), part.writes() || has_no_locks);
@@ -170,7 +170,7 @@ impl TransactionTable {
             }
         }
         let replaced = state.entries.insert(id, entry);
-        assert!(replaced.is_none(), "a transaction has one entry");
+        assert!(replaced.is_none(), "a transaction has at most one entry");
     }
 
     /// Takes the intent out of the entry of `id`, and unblocks its keys. The caller must release the intent's
@@ -185,11 +185,11 @@ impl TransactionTable {
         Some(intent)
     }
 
-    /// Makes writers of the keys that hash to `key_hash` fail with [`Reason::Busy`], until [`Self::release`]
-    /// is called. The caller must hold the lock for `key_hash`, and [`Self::conflict`] must have returned
-    /// `None` since the caller acquired that lock.
+    /// Makes writers of the keys that hash to `key_hash` fail with [`Reason::Busy`], until
+    /// [`Self::release_reservation`] is called. The caller must hold the lock for `key_hash`, and
+    /// [`Self::conflict`] must have returned `None` since the caller acquired that lock.
     pub(crate) fn reserve(&self, key_hash: u64) {
-        assert!(self.lock().reserved.insert(key_hash), "a key has one reservation");
+        assert!(self.lock().reserved.insert(key_hash), "a key has at most one reservation");
         self.bucket(key_hash).fetch_add(1, Ordering::SeqCst);
     }
 

@@ -1,7 +1,7 @@
-//! Gossip at the maximum cluster size: messages stay within the size limit, and every member is eventually
-//! gossiped. A SYN, the first message of a gossip exchange, has room for only one *page* of the member list,
-//! so successive SYNs carry successive pages. An urgent update is *piggybacked*: for a while, it is added to
-//! every SYN.
+//! Gossip at the maximum cluster size: messages stay within the size limit, and the state of every member is
+//! eventually sent. A SYN, the first message of a gossip exchange, has room for only one *page* of the member
+//! list, so successive SYNs carry successive pages. An urgent update is *piggybacked*: for a while, it is
+//! added to every SYN.
 
 use std::collections::BTreeSet;
 
@@ -20,8 +20,8 @@ fn large_cluster() -> (Topology, Vec<NodeId>) {
     (topology(ids.iter().copied()), ids.into_iter().map(NodeId).collect())
 }
 
-/// Creates the node `ids[index]`, which already has every member's entries, and has received from every
-/// member a heartbeat with the value `counter`.
+/// Creates the node `ids[index]`, which already has every member's entries, and has recorded `counter` as the
+/// heartbeat counter of every member.
 fn node_with_full_state(index: usize, ids: &[NodeId], topology: &Topology, counter: u64) -> Gossip {
     let mut gossip = node(ids[index].0, 1, topology, START);
     let values = node_state(1).encode_values();
@@ -35,7 +35,7 @@ fn node_with_full_state(index: usize, ids: &[NodeId], topology: &Topology, count
 }
 
 #[test]
-fn messages_are_bounded_and_pages_cover_all_members() {
+fn messages_stay_within_the_size_limit_and_successive_pages_cover_all_members() {
     let (topology, ids) = large_cluster();
     let mut nodes =
         [node_with_full_state(0, &ids, &topology, 40_000), node_with_full_state(1, &ids, &topology, 40_001)];
@@ -70,7 +70,8 @@ fn a_new_node_receives_the_state_of_all_members() {
         assert!(exchanges < 400, "too many exchanges for the entries of {MEMBER_COUNT} members");
     }
     // Compare the two nodes' views of every member except `nodes[0]`. Their views of that member differ,
-    // because the setup told `nodes[1]` that its heartbeat counter is 7, whereas it is really still 0.
+    // because `nodes[1]` was set up with a heartbeat counter of 7 for `nodes[0]`, whose real counter is still
+    // 0.
     let others = |gossip: &Gossip| {
         gossip.members.iter().filter(|peer| peer.id != ids[0]).map(Peer::digest).collect::<Vec<_>>()
     };
@@ -92,7 +93,8 @@ fn urgent_updates_are_piggybacked_on_every_page() {
     };
     // An entry of kind 5 is the node's weight, and a change of the weight is urgent.
     nodes[0].apply_delta(&delta, &mut Vec::new());
-    // Start each page just after the third node, so that its digest is in the SYN only if it is piggybacked.
+    // Start each page just after the updated member, so that its digest is in the SYN only if it is
+    // piggybacked.
     for round in 0..=PIGGYBACK_ROUNDS {
         nodes[0].page_start = index + 1;
         let syn = nodes[0].build_syn();

@@ -26,6 +26,7 @@ fn entries() -> impl Strategy<Value = Vec<GossipEntry>> {
     })
 }
 
+/// Generates numbers of all magnitudes, so that varints of every length occur.
 fn number() -> impl Strategy<Value = u64> {
     (any::<u64>(), 0u32..64).prop_map(|(bits, shift)| bits >> shift)
 }
@@ -93,7 +94,10 @@ proptest! {
     }
 
     #[test]
-    fn decoding_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..300), step in 1u8..=3) {
+    fn decoding_arbitrary_bytes_never_panics(
+        bytes in prop::collection::vec(any::<u8>(), 0..300),
+        step in 1u8..=3,
+    ) {
         let _ = GossipMessage::decode(&bytes);
         let mut bytes = bytes;
         bytes.insert(0, step);
@@ -128,6 +132,7 @@ proptest! {
             build,
             load: numbers.2,
             oldest_hint: oldest_hint.map(UnixMillis),
+            // The remaining fields reuse the generated numbers as arbitrary values.
             hint_targets: HintTargetSet::new(oldest_hint.map(NodeId).into_iter()),
             retention_floor: oldest_hint.map(gyre_storage::Hlc),
             expiry_votes: oldest_hint.map(|at| ExpiryVote { member: NodeId(at | 1), incarnation: 3 }).into_iter().collect(),
@@ -153,6 +158,7 @@ proptest! {
         for (a, b, (is_lost, is_late, action)) in history {
             nodes[a].tick(START, &mut Vec::new());
             nodes[a].members.own_mut().heartbeat.counter += 1;
+            // Sometimes restart the node, or change its weight or its Gyre version.
             match action % 8 {
                 0 => {
                     incarnations[a] += 1;
@@ -199,6 +205,8 @@ proptest! {
 
 #[test]
 fn an_entry_of_a_known_kind_is_rejected_if_its_value_is_malformed() {
+    // Each pair is a kind and a value. The kinds are the shutdown flag (1), the client address (2), the rack
+    // (4), the weight (5) and the time of the oldest hint (9).
     let bad: [(u8, &[u8]); 6] =
         [(1, &[9]), (1, &[1, 1]), (2, &[0, 0, 1, 0]), (4, &[2]), (5, &[1, 2, 3]), (9, &[1, 2])];
     for (kind, value) in bad {

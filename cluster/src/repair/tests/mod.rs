@@ -4,6 +4,8 @@
 //! In each pair of nodes, one node initiates the sessions and the other responds. A session compares the
 //! slots in groups called *portions*, and records each completed slot as *verified* as of the time at which
 //! its portion started.
+//!
+//! The simulated wall clock starts at 1,000,000 ms, so a time such as 1,060,000 is one minute into a test.
 
 mod messages;
 mod properties;
@@ -208,14 +210,14 @@ fn counter_cells_are_sent_in_both_directions() {
     world.node(1).put_counter("n", 71, version(1, 1), 5, version(2, 1));
     world.node(2).put_counter("n", 72, version(1, 1), 6, version(3, 2));
     // For the key `m`, node 1 has the newer row, a counter cell. Node 2 has a string value that node 1 lacks,
-    // and that value supersedes the counter cell because it starts a newer base.
+    // and that value supersedes the counter cell, because the cell builds on an older base.
     world.node(1).put_counter("m", 71, version(0, 0), 5, version(2, 1));
     world.node(2).put("m", b"1", version(1, 2));
     world.run_for(Duration::from_secs(15));
     world.run_until_idle(MINUTE);
     world.assert_replicas_equal();
-    // For `n`, node 2 sends its two rows, and node 1 sends back the merged three. For `m`, each node sends
-    // one row.
+    // For `n`, node 2 sends its two rows, and node 1 sends back the three rows of the merged record. For `m`,
+    // each node sends one row.
     assert_eq!(world.node(1).read("n").counters().count(), 2);
     assert_eq!(
         world.rows_sent(),
@@ -239,7 +241,7 @@ fn all_replicas_converge_in_a_larger_cluster() {
     }
     world.run_for(Duration::from_secs(20));
     world.run_until_idle(MINUTE * 10);
-    // A row received from one peer reaches the next peer in the following session.
+    // A node passes on the rows that it has received only in its next sessions, so repair once more.
     repair_all(&mut world);
     world.run_until_idle(MINUTE * 10);
     world.assert_replicas_equal();
@@ -307,7 +309,7 @@ fn the_rate_limit_bounds_the_number_of_records_transferred() {
 }
 
 #[test]
-fn an_interrupted_session_repeats_at_most_one_portion() {
+fn at_most_one_portion_is_compared_again_after_a_session_is_interrupted() {
     let mut world = World::new(2, 2);
     for n in 0..4_000 {
         world.put(&[1], &format!("key-{n}"), b"v", version(1_000, 1));
@@ -325,7 +327,7 @@ fn an_interrupted_session_repeats_at_most_one_portion() {
         })
     };
     let (done, total) = progress(&world).expect("a session is running");
-    assert!(done > 0 && total == usize::from(SLOTS), "{done} of {total}");
+    assert!(done > 0 && total == usize::from(SLOTS), "{done} of {total} slots are done");
     world.down = vec![NodeId(2)];
     world.run_for(Duration::from_secs(30));
     assert!(!world.nodes.values().any(|node| node.ended_sessions.iter().any(|(.., error)| error.is_none())));
@@ -334,10 +336,10 @@ fn an_interrupted_session_repeats_at_most_one_portion() {
     world.down.clear();
     world.run_for(Duration::from_secs(1));
     let (_, remaining_slots) = progress(&world).expect("the session resumes");
-    assert!(remaining_slots < total - done + 4_096, "finished slots were redone: {remaining_slots} remain");
+    assert!(remaining_slots < total - done + 4_096, "too few slots were skipped: {remaining_slots} remain");
     world.run_until_idle(MINUTE);
     world.assert_replicas_equal();
-    assert!(world.rows_sent() < 4_300, "transferred rows are not sent again: {}", world.rows_sent());
+    assert!(world.rows_sent() < 4_300, "{} rows were sent for 4,000 missing keys", world.rows_sent());
 }
 
 #[test]
@@ -415,7 +417,7 @@ fn marked_slots_are_repaired_promptly_and_their_marks_are_cleared() {
     world.run_for(Duration::from_secs(20));
     world.assert_replicas_equal();
     assert!((1..=3).all(|id| world.node(id).store.marked_slots().unwrap().is_empty()));
-    assert!(ended(&world) - before <= 6, "no further sessions run");
+    assert!(ended(&world) - before <= 6, "too many sessions ran for one marked slot");
 }
 
 #[test]
@@ -536,7 +538,7 @@ fn requests_from_a_non_replica_are_rejected_until_the_rings_agree() {
     assert!(is_rejected, "{:?}", world.node(1).ended_sessions);
     let stored = (0..2_000).filter(|n| !world.node(1).read(&format!("key-{n}")).is_absent()).count();
     let owned = (0..2_000).filter(|n| world.replicas(&format!("key-{n}")).contains(&1)).count();
-    assert!(stored <= owned, "{stored}");
+    assert!(stored <= owned, "node 1 has {stored} keys, but is a replica of only {owned}");
     let original = Arc::clone(&world.ring);
     world.set_ring(1, &original);
     repair_all(&mut world);

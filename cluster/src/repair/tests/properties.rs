@@ -14,9 +14,10 @@ use crate::node::NodeId;
 const LOSS_PATTERNS: [fn(u64) -> bool; 5] =
     [|_| false, |n| scramble(n) % 53 == 2, |n| scramble(n) % 91 == 1, |n| n < 4, |n| scramble(n) % 67 == 5];
 
-/// A write: a bit mask of the nodes that store it (bit 0 for node 1, bit 1 for node 2), the number of the
-/// key, the operation, and the timestamp. Operation 0 deletes the key and 1 sets it. Any higher operation
-/// number increments the key's counter, and also serves as the ID of the actor that makes the increment.
+/// A generated write. Its four parts are a bit mask of the nodes that store it (bit 0 for node 1, bit 1 for
+/// node 2), the number of the key, the operation, and the timestamp in milliseconds. Operation 0 deletes the
+/// key and 1 sets it. Any higher operation number increments the key's counter, and also serves as the ID of
+/// the actor that makes the increment.
 type Write = (u8, u8, u8, u64);
 
 fn write(world: &mut World, (nodes, key, kind, clock): Write) {
@@ -29,7 +30,7 @@ fn write(world: &mut World, (nodes, key, kind, clock): Write) {
             0 => world.node(node).delete(&key, stamp),
             1 => world.node(node).put(&key, &clock.to_le_bytes(), stamp),
             actor => {
-                // An increment is always newer than the register that it is based on.
+                // The version of an increment must be newer than its base version, whose timestamp is 5.
                 let stamp = version(clock + 6, u64::from(actor));
                 world.node(node).put_counter(&key, u64::from(actor), base, 1, stamp);
             }

@@ -31,7 +31,7 @@ pub(super) struct Node {
     pub(super) clock: HybridClock,
     /// The sessions that this node initiated and that have ended, each with its peer, statistics and error.
     pub(super) ended_sessions: Vec<(NodeId, TransferStats, Option<RepairError>)>,
-    /// Number of records that this node has deleted after handing them off to their replicas.
+    /// Number of orphaned records that this node has deleted after sending them to their replicas.
     pub(super) deleted_records: usize,
     /// The encoded [`VerifiedTimes`] that this node last persisted.
     pub(super) saved: Option<Vec<u8>>,
@@ -52,10 +52,11 @@ pub(super) struct World {
     pub(super) nodes: BTreeMap<NodeId, Node>,
     events: BTreeMap<(u64, u64), Event>,
     sequence: u64,
-    /// Total size and number of the messages sent.
+    /// Total size of the messages sent, in bytes.
     pub(super) bytes_sent: u64,
+    /// Number of messages sent.
     pub(super) messages_sent: u64,
-    /// Nodes that are partitioned from the rest.
+    /// Nodes that can neither send nor receive messages.
     pub(super) down: Vec<NodeId>,
     /// Takes a message's sequence number, and returns whether to drop the message.
     pub(super) should_drop: fn(u64) -> bool,
@@ -77,8 +78,8 @@ pub(super) fn version(clock: u64, node: u64) -> Version {
     Version { hlc: Hlc::from_millis(clock), node }
 }
 
-/// Hashes a message's sequence number, so that dropping messages by number does not always hit the same kind
-/// of message.
+/// Hashes a message's sequence number. Tests use the hash to choose which messages to drop, because dropping
+/// every nth message could always hit the same kind of message.
 pub(super) fn scramble(number: u64) -> u64 {
     number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40
 }
@@ -313,7 +314,7 @@ impl World {
                 (store.range_digests(&[range]).unwrap(), states)
             });
             let first = states.next().unwrap();
-            assert!(states.all(|other| other == first), "slot {slot}");
+            assert!(states.all(|other| other == first), "the replicas of slot {slot} differ");
         }
     }
 
@@ -363,7 +364,7 @@ impl Node {
         self.put_row(&Row { key, cell: Cell::Counter { actor }, version, expiry: None, body });
     }
 
-    /// Adds `members` to a set, or removes them.
+    /// Adds `members` to the set `key` if `should_add` is true, and otherwise removes them.
     pub(super) fn put_members(
         &self,
         key: &str,

@@ -1,6 +1,6 @@
-//! Compares VC.SET and VC.DEL with a model that tracks exactly which writes each node and client knows of
-//! (its causal history). In that comparison, a row may at first reach only some of the replicas. Other tests
-//! in this file cover individual cases and the limits on siblings.
+//! Compares VC.SET and VC.DEL with a model that tracks the *causal history* of each node and client, which is
+//! the exact set of writes that the node or client knows of. In that comparison, a row may at first reach
+//! only some of the replicas. Other tests in this file cover individual cases and the limits on siblings.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,13 +19,13 @@ const CLIENTS: usize = 3;
 enum Step {
     /// VC.GET: a client reads and merges the records of `nodes`.
     Get { client: usize, nodes: u8 },
-    /// VC.SET on `node`, which first reads the records of the nodes in `read_from`. The row reaches the nodes
-    /// in `reached`.
+    /// VC.SET on `node`, which first reads the records of the nodes in `read_from`. The row is delivered to
+    /// `node` and to the nodes in `recipients`.
     Put { client: usize, node: usize, read_from: u8, reached: u8, omits_context: bool },
-    /// Like `Put`, but for VC.DEL.
+    /// Like `VcSet`, but for VC.DEL.
     Delete { client: usize, node: usize, read_from: u8, reached: u8 },
     /// A plain SET or DEL (one without a context) on `node`. Its timestamp is backdated, to simulate a slow
-    /// clock: it is roughly the timestamp that `node` would have assigned `clock_lag` writes earlier.
+    /// clock: it is roughly the timestamp that `node` would have assigned `clock_lag_writes` writes earlier.
     Plain { node: usize, reached: u8, is_deletion: bool, clock_lag: u64 },
     /// One node merges the record of another.
     Sync { from: usize, to: usize },
@@ -177,7 +177,8 @@ impl World {
         self.nodes.iter().for_each(|node| assert_agrees(&node.record, &node.history));
     }
 
-    /// The next timestamp of `node`, which is greater than `seen`. Each node's clock has a different skew.
+    /// The next timestamp of `node`, which is greater than `newest_known_hlc`. Each node's clock has a
+    /// different skew.
     fn clock(&self, node: usize, seen: u64) -> u64 {
         (Hlc::from_millis(NOW.0).0 + self.next_write_id * 16 + node as u64 * 50).max(seen + 1)
     }
@@ -238,7 +239,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
-    fn reads_show_exactly_the_causal_maxima(steps in prop::collection::vec(any_step(), 1..60)) {
+    fn reads_return_exactly_the_values_that_no_known_write_has_replaced(steps in prop::collection::vec(any_step(), 1..60)) {
         let mut world = World::new();
         steps.into_iter().for_each(|step| world.step(step));
         let (everything, history) = world.read(u8::MAX);
@@ -334,7 +335,7 @@ fn an_rmw_without_a_context_reads_the_newest_sibling_and_replaces_all_siblings()
 }
 
 #[test]
-fn a_deletion_counts_the_removed_values_and_writes_no_row_if_there_are_none() {
+fn a_deletion_replies_with_the_number_of_removed_values_and_writes_no_row_if_there_are_none() {
     let mut key = SingleWriter { record: plain(5, b"plain"), writes: 0 };
     assert_eq!(key.run(&Rmw::DeleteSiblings { context: b"" }, 1).reply, RmwReply::Integer(0));
     assert_eq!(key.writes, 0);
@@ -371,7 +372,7 @@ fn expired_siblings_are_hidden_and_removed_by_the_next_write() {
 }
 
 #[test]
-fn a_sibling_that_has_expired_only_on_the_clock_of_the_primary_is_deleted() {
+fn a_deletion_removes_a_sibling_even_if_the_primary_considers_it_expired() {
     let (mut key, soon) = (SingleWriter::default(), UnixMillis(NOW.0 + 1));
     key.run(&Rmw::SetSibling { context: b"", value: b"soon", expiry: Some(soon) }, 1);
     let delete = Rmw::DeleteSiblings { context: &key.context() };
@@ -409,7 +410,7 @@ fn over_the_size_limit_only_the_newest_sibling_is_kept_and_an_oversized_value_is
 }
 
 #[test]
-fn a_key_that_many_actors_have_written_moves_to_a_new_base_and_loses_nothing() {
+fn a_key_that_many_actors_have_written_gets_a_new_base_and_keeps_its_siblings() {
     let mut key = SingleWriter::default();
     let mut before = Vec::new();
     for actor in 1..=ACTORS_REBASE_THRESHOLD as u64 + 3 {
@@ -418,6 +419,7 @@ fn a_key_that_many_actors_have_written_moves_to_a_new_base_and_loses_nothing() {
         // Each write's context covers all earlier writes except the previous one, so two siblings remain.
         let context = CausalContext::decode(&before).unwrap();
         let mut seen = context.seen.clone();
+        // Remove the entry of the previous actor from the version vector.
         seen.retain(|seen| seen + 1 != actor);
         let mut bytes = Vec::new();
         CausalContext { seen, ..context }.encode(&mut bytes);
@@ -435,8 +437,8 @@ fn a_key_that_many_actors_have_written_moves_to_a_new_base_and_loses_nothing() {
     );
 }
 
-/// Three sizes in bytes: the newest row without its values, the record without its values, and the context
-/// token that VC.GET returns.
+/// Returns three sizes in bytes: that of the newest row without its values, that of the record without its
+/// values, and that of the context token that VC.GET returns.
 fn metadata_bytes(key: &SingleWriter) -> [usize; 3] {
     let values: usize = key.values().iter().map(Vec::len).sum();
     let cell = key.record.sibling_cells().max_by_key(|cell| cell.version).unwrap();

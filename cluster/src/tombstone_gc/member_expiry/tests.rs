@@ -181,7 +181,7 @@ fn no_member_expires_while_another_is_also_down() {
 }
 
 #[test]
-fn a_second_replica_expires_only_after_the_first_is_repaired() {
+fn a_second_member_expires_only_after_the_first_has_rejoined_and_been_repaired() {
     let mut world = World::new(4, 3);
     world.stop(4);
     world.run_for(GRACE + 2 * STEP);
@@ -199,7 +199,7 @@ fn a_second_replica_expires_only_after_the_first_is_repaired() {
 }
 
 #[test]
-fn an_expired_replica_blocks_the_expiry_of_the_other_replicas() {
+fn a_member_does_not_expire_while_it_shares_a_slot_with_an_expired_member() {
     let mut world = World::new(5, 3);
     world.stop(4);
     world.run_for(GRACE + 2 * STEP);

@@ -73,9 +73,9 @@ pub(super) async fn del_exists<A: Adapter>(c: &mut A, job: &Job) -> CaseResult {
     expect_eq(c.exists(&[first, second, third]).await, 0, "EXISTS")
 }
 
-/// SCAN returns all of the `job.many` keys that this case writes. A standalone client sees each key exactly
-/// once. A cluster client may see duplicates, because it scans every node, and every Gyre node returns the
-/// keys of the whole cluster.
+/// SCAN returns all of the keys that this case writes. A standalone client sees each key exactly once. A
+/// cluster client may see duplicates, because it scans every node, and every Gyre node returns the keys of
+/// the whole cluster.
 pub(super) async fn scan<A: Adapter>(c: &mut A, job: &Job) -> CaseResult {
     let name = |i| if A::PIPELINE_NEEDS_ONE_SLOT { job.key("scan", i) } else { job.spread("scan", i) };
     let expected: HashSet<String> = (0..job.many).map(name).collect();
@@ -87,7 +87,7 @@ pub(super) async fn scan<A: Adapter>(c: &mut A, job: &Job) -> CaseResult {
     let found = c.scan(&format!("*{}:scan*", job.prefix)).await?;
     let distinct: HashSet<String> = found.iter().cloned().collect();
     ensure(distinct == expected, format!("{} of {} keys found", distinct.len(), expected.len()))?;
-    ensure(A::CLUSTER || found.len() == expected.len(), format!("{} keys, some repeated", found.len()))?;
+    ensure(A::CLUSTER || found.len() == expected.len(), format!("duplicates in {} keys", found.len()))?;
     for reply in c.pipeline(expected.iter().map(|key| command("UNLINK", key)).collect()).await? {
         expect_eq(reply, 1, "UNLINK")?;
     }

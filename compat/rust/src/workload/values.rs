@@ -120,6 +120,8 @@ pub(super) async fn unicode<A: Adapter>(c: &mut A, job: &Job) -> CaseResult {
 
 /// A value of `size` bytes is read back unchanged.
 pub(super) async fn big_value<A: Adapter>(c: &mut A, key: &str, size: usize) -> CaseResult {
+    // The bytes repeat with a period of 65,537, which is not a multiple of any usual buffer size. The test
+    // therefore notices if a chunk of the value ends up at the wrong offset.
     let period: Vec<u8> = (0..65_537_u32).map(|i| (i * 7 + (i >> 8) * 13).to_le_bytes()[0]).collect();
     let mut value = period.repeat(size / period.len() + 1);
     value.truncate(size);

@@ -1,5 +1,5 @@
 //! Test cases about connections: connecting, pipelines, error replies, reconnecting, selecting a database,
-//! and reading through other nodes.
+//! and reading a write through every node.
 
 use std::time::{Duration, Instant};
 
@@ -30,8 +30,8 @@ pub(super) async fn connect<A: Adapter>(c: &mut A, job: &Job) -> CaseResult {
     Ok(())
 }
 
-/// A pipeline of `job.many` commands gets its replies in order. A command that fails does not affect the
-/// other commands in its pipeline.
+/// A long pipeline gets its replies in order. A command that fails does not affect the other commands in its
+/// pipeline.
 pub(super) async fn pipeline<A: Adapter>(c: &mut A, job: &Job) -> CaseResult {
     let name = |i: usize| {
         if A::PIPELINE_NEEDS_ONE_SLOT { job.key("pipeline", i) } else { job.spread("pipeline", i) }
@@ -58,7 +58,7 @@ pub(super) async fn pipeline<A: Adapter>(c: &mut A, job: &Job) -> CaseResult {
         expect_eq(del, 1, "DEL")?;
     } else {
         expect_error(replies.map(|_| Reply::Nil), "not an integer")?;
-        expect_eq(c.exists(&[key]).await, 0, "EXISTS after the DEL that follows a failure")?;
+        expect_eq(c.exists(&[key]).await, 0, "EXISTS: DEL must run despite the failed INCR")?;
     }
     for reply in c.pipeline((0..half).map(|i| args(&["DEL", &name(i)])).collect()).await? {
         expect_eq(reply, 1, "DEL")?;
@@ -114,8 +114,8 @@ pub(super) async fn reconnect<A: Adapter>(c: &mut A, job: &Job) -> CaseResult {
     expect_eq(c.del(&[key]).await, 1, "DEL")
 }
 
-/// Each database has its own keys, and FLUSHDB empties only one database. FLUSHDB is tested only if
-/// `job.flush` allows it.
+/// Each database has its own keys, and FLUSHDB empties only one database. FLUSHDB is tested only if the job
+/// allows flushing.
 pub(super) async fn databases<A: Adapter>(db0: &mut A, job: &Job) -> CaseResult {
     let key = job.key("databases", "");
     let mut db9 = A::open(job, &job.entry, 9).await?;

@@ -9,13 +9,13 @@ use crate::client::registry::ClientEntry;
 /// Redis's client types. In Gyre, a connection is always `Normal` or `Pubsub`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientKind {
-    /// Sends commands.
+    /// An ordinary client.
     Normal,
-    /// Receives a replication stream.
+    /// In Redis, the connection of a replica, which receives the replication stream.
     Replica,
-    /// Sends a replication stream.
+    /// In Redis, the connection of a master, which sends the replication stream.
     Master,
-    /// Has subscriptions.
+    /// A client that has pub/sub subscriptions.
     Pubsub,
 }
 
@@ -85,7 +85,7 @@ pub struct KillFilter {
     pub user: Option<Vec<u8>>,
     address: Option<Vec<u8>>,
     local_address: Option<Vec<u8>>,
-    /// `SKIPME`: whether to leave the connection that sent the command open.
+    /// `SKIPME`: whether the connection that sent the command is exempt from being closed.
     skip_me: bool,
 }
 

@@ -17,8 +17,8 @@ pub fn render(entry: &ClientEntry, settings: &SessionSettings, command: &str, no
     line
 }
 
-/// Appends the line that describes the connection `entry` to `out`, without a line break. Fields that
-/// describe Redis internals with no counterpart in Gyre are 0.
+/// Appends the line that describes the connection `entry` to `out`, without a line break. A field is 0 if it
+/// describes a Redis internal that has no counterpart in Gyre.
 pub fn write(
     out: &mut Vec<u8>,
     entry: &ClientEntry,
@@ -93,7 +93,7 @@ mod tests {
     use crate::client::registry::ClientRegistry;
 
     #[test]
-    fn a_line_has_the_fields_of_redis_7_2() {
+    fn a_client_list_line_has_the_same_fields_as_in_redis_7_2() {
         let clients = ClientRegistry::default();
         let mut client_settings = settings();
         client_settings.library_name = b"redis-py".to_vec();

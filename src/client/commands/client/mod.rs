@@ -123,8 +123,9 @@ pub fn kill(
     }
 }
 
-/// Closes the connection `entry`. The connection that sent `CLIENT KILL`, to which `settings` belong, is
-/// closed only after its reply has been sent. Any other connection is closed immediately.
+/// Closes the connection `entry`. `settings` belongs to the connection that sent `CLIENT KILL`. That
+/// connection is closed only after the command's reply has been sent. Any other connection is closed
+/// immediately.
 fn close_connection(settings: &mut SessionSettings, entry: &ClientEntry) {
     if entry.id == settings.id {
         settings.close_after_reply = true;
@@ -166,7 +167,8 @@ mod tests {
     use super::*;
     use crate::client::commands::fixtures::{args, connect, error_text, settings};
 
-    /// A registry with connections 1 to `count`, from 10.0.0.1:1, 10.0.0.1:2, and so on.
+    /// A registry with connections whose IDs are 1 to `count`, and whose remote addresses are 10.0.0.1:1,
+    /// 10.0.0.1:2, and so on.
     fn registry_with(count: u16) -> ClientRegistry {
         let clients = ClientRegistry::default();
         for port in 1..=count {
@@ -181,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_persists_until_it_is_unset() {
+    fn setname_sets_the_client_name_and_an_empty_name_removes_it() {
         let mut settings = settings();
         assert_eq!(getname(&settings), Reply::Null);
         assert_eq!(setname(&mut settings, args("CLIENT SETNAME me").args()), Ok(Reply::Ok));

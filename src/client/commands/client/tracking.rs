@@ -53,7 +53,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 ///
 /// A client may cache what it reads only while the other nodes report changed keys to this node. So
 /// `CLIENT TRACKING ON` delays its reply until those reports have started to arrive, or until
-/// `tracking-staleness-ms` has passed. That time is normally long enough for the other nodes to respond.
+/// `tracking-staleness-ms` has passed. Normally the reports start to arrive before that timeout.
 pub async fn tracking(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let options = TrackingOptions::parse(args.from(2))?;
     let is_on = options.is_on;
@@ -63,7 +63,8 @@ pub async fn tracking(cx: &CommandContext, args: &Arguments) -> CommandResult {
         result.map(|()| cx.settings.tracking.as_ref().map(|tracking| tracking.prefixes.clone()))
     });
     let prefixes = result.transpose()?.flatten().unwrap_or_default();
-    // Wake the control plane, so that it asks the peers to report changed keys if that is now necessary.
+    // Wake the control plane, which asks the peers to report changed keys if any client of this node now uses
+    // tracking.
     cx.node().notify_control(ControlInput::Tick);
     let timeout = Duration::from_millis(cx.node().config.load().tracking_staleness_ms);
     let started_at = Instant::now();
@@ -143,9 +144,9 @@ impl TrackingOptions {
         Ok(options)
     }
 
-    /// Validates the new prefixes, and merges them with the prefixes in `before`, the client's previous
-    /// tracking state. `BCAST` without a prefix adds the empty prefix, which matches every key. So a client
-    /// is in broadcast mode if and only if it has at least one prefix.
+    /// Validates the new prefixes, and merges them with the prefixes in `previous_tracking`, the client's
+    /// tracking state before this command. `BCAST` without a prefix adds the empty prefix, which matches
+    /// every key. So a client is in broadcast mode if and only if it has at least one prefix.
     fn prefixes(&self, before: Option<&ClientTracking>) -> Result<Vec<Vec<u8>>, CommandError> {
         let existing = before.map_or(&[][..], |tracking| &tracking.prefixes);
         match () {
@@ -180,8 +181,8 @@ impl TrackingOptions {
         Ok(all)
     }
 
-    /// Turns tracking on or off in `settings`. Every connection that has tracking on holds a clone of the
-    /// `Arc` `trackers`, so the reference count tells the node whether any client uses tracking.
+    /// Turns tracking on or off in `settings`. Every connection that has tracking on holds a clone of
+    /// `trackers`, so the reference count of that `Arc` tells the node whether any client uses tracking.
     fn apply(
         self,
         settings: &mut SessionSettings,
@@ -284,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_modes_are_rejected_as_in_redis() {
+    fn invalid_tracking_options_are_rejected_as_in_redis() {
         let mut settings = settings();
         for (line, error) in [
             ("maybe", "ERR syntax error"),
@@ -324,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn caching_applies_to_the_next_command_and_requires_the_matching_mode() {
+    fn client_caching_applies_only_to_the_next_command_and_requires_the_matching_tracking_mode() {
         let mut settings = settings();
         let cache = |settings: &mut SessionSettings, arg| {
             caching(settings, args(&format!("CLIENT CACHING {arg}")).args())

@@ -94,8 +94,8 @@ fn find_node<'v>(view: &'v AdvertisedCluster, id: &[u8]) -> Result<&'v Advertise
         .ok_or_else(|| text_error(format!("ERR Unknown node {}", printable(id))))
 }
 
-/// The inputs from which a view (an [`AdvertisedCluster`]) was built. The ring and the topology are compared
-/// by their addresses in memory.
+/// The inputs from which a view (an [`AdvertisedCluster`]) was built. The ring and the topology are
+/// identified by pointer, so comparing two cache keys does not compare their contents.
 #[derive(PartialEq)]
 struct ViewCacheKey {
     ring: *const Ring,
@@ -139,8 +139,8 @@ pub fn view(cx: &ImmediateContext<'_>) -> Rc<AdvertisedCluster> {
             advertised_nodes(&members, &cache_key)
         };
         let view = Rc::new(AdvertisedCluster::build(nodes, cx.node.id, &ring, epoch));
-        // Before bootstrap, the view contains the address that this particular client connected to, so the
-        // view is not cached.
+        // Do not cache the view until the cluster has been bootstrapped. Until then, the view contains the
+        // address that this particular client connected to.
         *latest = topology.is_some().then(|| {
             let pinned = (Arc::clone(&ring), Arc::clone(&topology));
             CachedView { cache_key, _pinned: pinned, view: Rc::clone(&view) }

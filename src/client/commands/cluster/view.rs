@@ -110,8 +110,8 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// Builds a cluster of nodes 1 to `count`, with three replicas per slot, and returns node 1's view of it
-    /// and its ring. The nodes in `down` are down.
+    /// Builds a cluster of nodes 1 to `count`, with three replicas per slot, and returns node 1's view of the
+    /// cluster, together with the ring. The nodes in `down_ids` are down.
     pub(in super::super) fn view(count: u64, down: &[u64]) -> (AdvertisedCluster, Ring) {
         let ids: Vec<NodeId> = (1..=count).map(NodeId).collect();
         let members: Vec<RingMember> = ids.iter().map(|&id| RingMember::new(id, 150)).collect();

@@ -40,9 +40,9 @@ impl CommandContext {
         }
     }
 
-    /// Reads the key `name`, on which the replicas disagreed during the scan. If the key exists, returns the
-    /// entry that represents it in the page. Like the scan itself, this read uses a strict quorum, and so
-    /// never asks a fallback.
+    /// Reads the key `name`, for which the replicas returned different results during the scan. If the key
+    /// exists, returns the entry to add to the scan's page. Like the scan itself, this read uses a strict
+    /// quorum, and so never asks a fallback.
     async fn live_key(&self, db: u8, name: Vec<u8>) -> Result<Option<LiveKey>, CommandError> {
         let level = Level::strict(self.levels.read);
         let (record, now) = (

@@ -29,9 +29,9 @@ impl CommandContext {
         }
     }
 
-    /// A copy of this context that discards receipts. It is for read-only commands that are sent to the key's
-    /// primary as read-modify-writes. If such a command timed out, its receipt would look like that of an
-    /// unacknowledged write, and would lower the count that `WAIT` returns.
+    /// A copy of this context that discards receipts. The copy is for read-only commands that are sent to the
+    /// key's primary as read-modify-writes. If such a command timed out, its receipt would look like that of
+    /// an unacknowledged write, and would lower the count that `WAIT` returns.
     pub fn without_receipts(&self) -> CommandContext {
         CommandContext { connection_index: u32::MAX, effects: Rc::default(), ..self.copy() }
     }

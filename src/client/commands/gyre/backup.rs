@@ -84,8 +84,8 @@ fn checkpoint(store: &Store, to: &Path) -> io::Result<Reply> {
         Ok(Reply::map([
             ("name", Reply::text(entry.file_name().to_string_lossy().into_owned())),
             ("bytes", number(metadata.len())),
-            // The stamp (inode number and modification time) identifies the file. The name alone is not
-            // enough, because file names are reused when a store is recreated.
+            // The `stamp` field (inode number and modification time) identifies the file across backups. The
+            // name alone is not enough, because file names are reused when a store is recreated.
             (
                 "stamp",
                 Reply::text(format!("{}@{}.{:09}", metadata.ino(), metadata.mtime(), metadata.mtime_nsec())),
@@ -128,13 +128,14 @@ fn remove(dir: &Path) {
     }
 }
 
-/// `GYRE TOMBSTONE-CUTOFF`: the time, in Unix milliseconds, up to which this node has purged tombstones or
-/// soon will. Restoring a backup that was taken at or before that time can bring deleted keys back.
+/// `GYRE TOMBSTONE-CUTOFF`: returns a time in Unix milliseconds. This node has purged, or will soon purge,
+/// the tombstones that were written up to that time. Restoring a backup that was taken at or before that time
+/// can bring deleted keys back.
 pub fn tombstone_cutoff(node: &Node) -> Reply {
     let grace_ms = node.config.load().tombstone_grace_seconds().saturating_mul(1_000);
     // Tombstones are normally kept for the grace period (`tombstone-grace`). But the grace period may have
-    // been shorter in the past, in which case newer tombstones may already be gone. So use the newest GC
-    // watermark of any slot if it is later than the current time minus the grace period.
+    // been shorter in the past, in which case newer tombstones may already have been purged. So use the later
+    // of two times: the current time minus the grace period, and the newest GC watermark of any slot.
     let watermarks = (0..SLOTS).map(|slot| node.store.gc_watermark(slot).hidden.millis());
     let watermark = watermarks.fold(node.now().wall.0.saturating_sub(grace_ms), u64::max);
     // A backup may lack a deletion that was still in flight when the backup was taken. Tombstone GC assumes

@@ -39,8 +39,8 @@ pub async fn hotkeys(cx: &CommandContext, args: &Arguments) -> CommandResult {
 /// `((database, key), (reads, writes))`. `reads` and `writes` are rates per second.
 pub async fn hottest(cx: &CommandContext, count: usize) -> Vec<((u8, Vec<u8>), (u64, u64))> {
     let mut keys: HashMap<(u8, Vec<u8>), (u64, u64)> = HashMap::new();
-    // Omit internal keys, such as the key that stores the ACL users. Internal keys are in databases whose
-    // numbers are beyond the range that the `databases` setting allows for clients.
+    // Omit internal keys, such as the key that stores the ACL users. Clients can use only the database
+    // numbers below the `databases` setting, and internal keys are in higher-numbered databases.
     let databases = cx.node().config.load().databases;
     let client_keys = cx.hot_keys().await.into_iter().filter(|hot_key| usize::from(hot_key.db) < databases);
     for HotKey { db, key, reads, writes } in client_keys {

@@ -54,7 +54,7 @@ pub fn repair(node: &Node, args: Args<'_>) -> CommandResult {
     Ok(Reply::Ok)
 }
 
-/// The slot of `key` and the key's replicas, in the order of its preference list.
+/// The slot of `key`, and the key's replicas in preference list order.
 fn key_placement(
     key: &[u8],
     ring: &Ring,

@@ -35,7 +35,8 @@ pub fn reply(node: &Node) -> Reply {
         ("bytes-received", number(totals.bytes_received)),
         ("ranges-compared", number(totals.ranges_compared)),
         ("keys-compared", number(totals.keys_compared)),
-        // A step is a single operation on this node's store that a peer requests during anti-entropy.
+        // During anti-entropy, a peer requests operations on this node's store. Each such operation is called
+        // a step.
         ("steps-served", number(totals.steps_served)),
         ("steps-waiting", number(status.waiting as u64)),
         ("orphaned-slots-handed-off", number(totals.orphaned_slots)),
@@ -115,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn oldest_unverified_seconds_is_the_greatest_age_or_the_uptime_if_a_slot_was_never_verified() {
+    fn oldest_unverified_seconds_is_the_age_of_the_oldest_verification_or_the_uptime_if_never_verified() {
         let (now, started) = (UnixMillis(100_000), UnixMillis(40_000));
         let oldest_of = |timestamps: &[Hlc]| {
             let pairs = timestamps.iter().map(|&timestamp| pair(timestamp)).collect();

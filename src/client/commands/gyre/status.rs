@@ -200,7 +200,8 @@ fn describe_member(node: &Node, ring: &Ring, member: &Member, skews: &[Skew]) ->
 }
 
 /// The health that `peer` reports: "ok", "stopping", "full" (its disk is full) or "failed" (its store no
-/// longer accepts writes). `None` if no report from the peer has arrived yet.
+/// longer accepts writes). `None` if no report from the peer has arrived yet. `peer` may also be this node
+/// itself.
 pub fn health_of(node: &Node, peer: NodeId) -> Option<&'static str> {
     let health = |store, otherwise| match store {
         StoreHealth::Failed => "failed",
@@ -221,7 +222,8 @@ pub fn phi_of(node: &Node, peer: NodeId) -> Option<f64> {
     node.control.load().peer(peer).and_then(|view| view.phi)
 }
 
-/// The ranges of consecutive slots with identical preference lists, as (first slot, last slot, list).
+/// The ranges of consecutive slots with identical preference lists, as (first slot, last slot, preference
+/// list).
 fn ranges(ring: &Ring) -> Vec<(u16, u16, Vec<NodeId>)> {
     let mut ranges: Vec<(u16, u16, Vec<NodeId>)> = Vec::new();
     for slot in 0..gyre_storage::SLOTS {
@@ -244,7 +246,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_cover_every_slot_once_and_differ_from_their_neighbors() {
+    fn ranges_cover_every_slot_once_and_adjacent_ranges_have_different_preference_lists() {
         let members: Vec<RingMember> = (1..=4).map(|id| RingMember::new(NodeId(id), 150)).collect();
         let ring = Ring::build(&members, 3);
         let ranges = ranges(&ring);

@@ -118,8 +118,8 @@ fn set(node: &Node, member: &[u8], options: &[&[u8]]) -> CommandResult {
     })
 }
 
-/// Calls `update` with the topology and a new version, which `update` uses as the version of its changes. If
-/// `update` returns an error, nothing changes and the client receives that error.
+/// Changes the topology by calling `update` with a copy of the topology and a new version with which to tag
+/// the changes. If `update` returns an error, nothing changes and the client receives that error.
 fn update_topology(
     node: &Node,
     update: impl FnOnce(&mut Topology, Version) -> Result<(), String>,
@@ -164,8 +164,8 @@ fn parse_number<T: std::str::FromStr>(arg: &[u8]) -> Option<T> {
 }
 
 /// A one-line description of the current ring transition: its step, its progress, and what it is waiting for.
-/// If no transition is in progress, returns the reason why a requested transition cannot start, or `None` if
-/// no transition is being held up.
+/// If a transition has been requested but cannot start, returns the reason instead. Returns `None` if no
+/// transition is in progress or blocked.
 pub fn describe_transition(node: &Node) -> Option<String> {
     let (topology, control) = (node.topology.load(), node.control.load());
     let topology = (**topology).as_ref()?;

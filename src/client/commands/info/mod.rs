@@ -1,6 +1,7 @@
 //! `INFO`: the fields of Redis 7.2, which tools and drivers read, plus a section for Gyre.
 //!
-//! Fields for features that Gyre does not have, such as Redis replicas and forks, are 0.
+//! A field is 0 if it describes a feature that Gyre does not have, such as master-replica replication or
+//! forking.
 
 pub mod process;
 pub mod sections;
@@ -29,7 +30,7 @@ use text::{InfoText, format_ratio};
 /// has started.
 const KEY_COUNT_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// `INFO [section …]`. Only the keyspace section has to wait for other nodes.
+/// `INFO [section …]`. Only the keyspace section requires replies from other nodes.
 pub async fn info(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let sections = sections::selected(&args.from(1).collect::<Vec<_>>());
     let needs_key_counts = sections.contains(&Section::Keyspace);
@@ -350,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn only_databases_that_have_keys_are_listed_as_in_redis() {
+    fn the_keyspace_section_omits_empty_databases_as_redis_does() {
         let counts = [
             KeyCount { keys: 1, ..KeyCount::default() },
             KeyCount::default(),

@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn sections_appear_once_and_in_order() {
+    fn each_selected_section_appears_once_and_in_a_fixed_order() {
         assert_eq!(of("memory SERVER memory"), [Section::Server, Section::Memory]);
         assert_eq!(of("nosuch"), []);
         assert_eq!(of("all").len(), SECTIONS.len());

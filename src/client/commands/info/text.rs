@@ -2,7 +2,7 @@
 
 use std::fmt::{Display, Write};
 
-/// An `INFO` text under construction.
+/// A builder for the text of an `INFO` reply.
 #[derive(Debug, Default)]
 pub struct InfoText(String);
 
@@ -52,7 +52,7 @@ pub fn human_bytes(bytes: u64) -> String {
     unit.map_or(format!("{bytes}B"), |(unit, size)| format!("{}{unit}", format_ratio(bytes, *size)))
 }
 
-/// Formats `part / whole` with two decimals, rounded down; `0.00` if `whole` is 0.
+/// Formats `numerator / denominator` with two decimal places, rounded down; `0.00` if `denominator` is 0.
 pub fn format_ratio(part: u64, whole: u64) -> String {
     let scaled = (u128::from(part) * 100).checked_div(whole.into()).unwrap_or(0);
     format!("{}.{:02}", scaled / 100, scaled % 100)

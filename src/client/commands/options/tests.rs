@@ -108,7 +108,7 @@ fn database_numbers_and_the_options_of_copy_are_validated() {
 }
 
 #[test]
-fn scan_options_are_checked() {
+fn the_options_and_the_cursor_of_scan_are_validated() {
     let options = parse_scan(split_args("count 100 match a* type string")).unwrap();
     assert_eq!(options, ScanOptions { pattern: Some(b"a*"), count: 100, type_name: Some(b"string") });
     for text in ["count 0", "count -1", "count", "foo 1", "match"] {

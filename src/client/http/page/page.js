@@ -1,11 +1,12 @@
-// Polls /overview once a second and renders it. The data is untrusted, so it is inserted only as text, never as markup.
+// Polls /overview once a second and renders the response. The data is untrusted, so it is inserted only as
+// text, never as markup.
 
 const POLL_INTERVAL_MS = 1000;
 const FETCH_TIMEOUT_MS = 10000;
 // The number of samples that a chart shows.
 const POINTS_MAX = 120;
 const SLOTS = 16384;
-// No node is drawn in red or green, because those colors mark bad and good health states.
+// No node is drawn in red or green, because those colors indicate unhealthy and healthy states.
 const NODE_COLORS = ["#2f6fd0", "#6fcfe8", "#b58be8", "#c9a66b", "#1c8a99", "#e89ac7", "#6b4bb8", "#8496ad"];
 const STATE_CLASSES = {
   ok: "good", active: "good", down: "bad", failed: "bad", full: "bad", unavailable: "bad", unknown: "bad",
@@ -17,9 +18,9 @@ const stateClass = (state) => STATE_CLASSES[state] ?? "warning";
 const nodeColor = (node, index) => (node.load ? NODE_COLORS[index % NODE_COLORS.length] : "var(--line)");
 
 function element(name, properties, ...children) {
-  const created = Object.assign(document.createElement(name), properties);
-  created.append(...children);
-  return created;
+  const newElement = Object.assign(document.createElement(name), properties);
+  newElement.append(...children);
+  return newElement;
 }
 
 /**
@@ -31,15 +32,17 @@ const unitFormatter = (units) => (value) => {
   const [unit, size] = Object.entries(units).findLast(([, size]) => size === 1 || value >= size);
   return (value / size).toLocaleString("en", { maximumFractionDigits: value / size < 10 ? 1 : 0 }) + unit;
 };
-const count = unitFormatter({ "": 1 });
-const percent = unitFormatter({ " %": 1 });
-const micros = unitFormatter({ " µs": 1, " ms": 1e3, " s": 1e6 });
-const seconds = unitFormatter({ " s": 1, " min": 60, " h": 3600, " d": 86400 });
-const bytes = unitFormatter({ " B": 1, " KiB": 2 ** 10, " MiB": 2 ** 20, " GiB": 2 ** 30, " TiB": 2 ** 40 });
-const code = (text) => element("code", {}, text);
+const formatCount = unitFormatter({ "": 1 });
+const formatPercent = unitFormatter({ " %": 1 });
+const formatMicros = unitFormatter({ " µs": 1, " ms": 1e3, " s": 1e6 });
+const formatSeconds = unitFormatter({ " s": 1, " min": 60, " h": 3600, " d": 86400 });
+const formatBytes = unitFormatter({
+  " B": 1, " KiB": 2 ** 10, " MiB": 2 ** 20, " GiB": 2 ** 30, " TiB": 2 ** 40,
+});
+const codeElement = (text) => element("code", {}, text);
 
 /** Renders one row per item. `toCells` maps an item to its cell contents, keyed by column heading. */
-function table(selector, items, toCells) {
+function showTable(selector, items, toCells) {
   const rows = items.map(toCells);
   if (!rows.length) return $(selector).replaceChildren(element("caption", {}, element("small", {}, "none")));
   const cell = ([label, content]) => {
@@ -53,7 +56,7 @@ function table(selector, items, toCells) {
   );
 }
 
-function chart(selector, values, format) {
+function showChart(selector, values, format) {
   const peak = Math.max(...values);
   const step = (POINTS_MAX - 1) / Math.max(values.length - 1, 1);
   const points = values.map((value, index) => `${index * step},${100 - (100 * value) / (peak || 1)}`);
@@ -63,10 +66,12 @@ function chart(selector, values, format) {
 }
 
 function showRing({ ring, nodes, replicas }) {
-  const point = (slot) => [Math.sin, (angle) => -Math.cos(angle)].map((axis) => 42 * axis((2 * Math.PI * slot) / SLOTS));
-  // Draws each range as two arcs, because a single SVG arc cannot form a full circle.
+  const slotPoint = (slot) =>
+    [Math.sin, (angle) => -Math.cos(angle)].map((axis) => 42 * axis((2 * Math.PI * slot) / SLOTS));
+  // Draws each range of slots as two arcs, because a single SVG arc cannot form a full circle.
   const arc = ([first, last]) =>
-    `M${point(first)} A42,42 0 0 1 ${point((first + last + 1) / 2)} A42,42 0 0 1 ${point(last + 1)}`;
+    `M${slotPoint(first)} A42,42 0 0 1 ${slotPoint((first + last + 1) / 2)} ` +
+    `A42,42 0 0 1 ${slotPoint(last + 1)}`;
   const paths = nodes.map((node, index) => {
     const path = document.createElementNS($("#ring").namespaceURI, "path");
     path.setAttribute("d", ring.filter(([, , primary]) => primary === index).map(arc).join(" "));
@@ -79,25 +84,28 @@ function showRing({ ring, nodes, replicas }) {
 }
 
 function nodeCells(node, index) {
-  const { load, traffic, streamed_percent: streamed } = node;
+  const { load, traffic, streamed_percent: streamedPercent } = node;
   const dot = element("span", { className: "dot" });
   dot.style.background = nodeColor(node, index);
   const name = node.rack ? `${node.address} (${node.rack})` : node.address;
-  const progress = streamed == null ? [] : [` ${percent(streamed)}`, element("progress", { max: 100, value: streamed })];
+  const progress =
+    streamedPercent == null
+      ? []
+      : [` ${formatPercent(streamedPercent)}`, element("progress", { max: 100, value: streamedPercent })];
   return {
     node: element("span", { title: `${node.id}, version ${node.version}` }, dot, name),
     state: element("strong", { className: stateClass(node.state) }, node.state, ...progress),
-    owns: percent(node.ownership_percent),
-    "calls/s": count(load && traffic.per_second),
-    p99: micros(traffic.p99_us),
-    clients: count(load?.clients),
-    CPU: percent(load?.cpu_percent),
-    memory: bytes(load?.memory_bytes),
-    data: bytes(load?.data_bytes),
-    "disk free": bytes(load?.disk_free_bytes),
-    hints: count(load?.hints),
-    "repair age": seconds(load?.repair_age_seconds),
-    uptime: seconds(load?.uptime_seconds),
+    owns: formatPercent(node.ownership_percent),
+    "calls/s": formatCount(load && traffic.per_second),
+    p99: formatMicros(traffic.p99_us),
+    clients: formatCount(load?.clients),
+    CPU: formatPercent(load?.cpu_percent),
+    memory: formatBytes(load?.memory_bytes),
+    data: formatBytes(load?.data_bytes),
+    "disk free": formatBytes(load?.disk_free_bytes),
+    hints: formatCount(load?.hints),
+    "repair age": formatSeconds(load?.repair_age_seconds),
+    uptime: formatSeconds(load?.uptime_seconds),
   };
 }
 
@@ -110,7 +118,7 @@ function showState(state, reason) {
 
 let trafficHistory = [];
 
-function show(overview) {
+function showOverview(overview) {
   $("main").hidden = false;
   $("#cluster").textContent = overview.cluster;
   showState(overview.state, overview.reason);
@@ -118,26 +126,26 @@ function show(overview) {
   $("#notes").replaceChildren(...notes.map((note) => element("li", {}, note)));
   showRing(overview);
   trafficHistory = [...trafficHistory, overview.traffic].slice(-POINTS_MAX);
-  chart("#throughput", trafficHistory.map((traffic) => traffic.per_second), count);
-  chart("#latency", trafficHistory.map((traffic) => traffic.p99_us), micros);
-  table("#nodes", overview.nodes, nodeCells);
-  table("#commands", overview.commands, ([name, traffic]) => ({
-    command: code(name),
-    "calls/s": count(traffic.per_second),
-    "errors/s": count(traffic.errors_per_second),
-    p50: micros(traffic.p50_us),
-    p99: micros(traffic.p99_us),
+  showChart("#throughput", trafficHistory.map((traffic) => traffic.per_second), formatCount);
+  showChart("#latency", trafficHistory.map((traffic) => traffic.p99_us), formatMicros);
+  showTable("#nodes", overview.nodes, nodeCells);
+  showTable("#commands", overview.commands, ([name, traffic]) => ({
+    command: codeElement(name),
+    "calls/s": formatCount(traffic.per_second),
+    "errors/s": formatCount(traffic.errors_per_second),
+    p50: formatMicros(traffic.p50_us),
+    p99: formatMicros(traffic.p99_us),
   }));
-  table("#hot", overview.hot_keys, (hotKey) => ({
-    key: code(hotKey.key),
+  showTable("#hot", overview.hot_keys, (hotKey) => ({
+    key: codeElement(hotKey.key),
     db: hotKey.db,
-    "reads/s": count(hotKey.reads_per_second),
-    "writes/s": count(hotKey.writes_per_second),
+    "reads/s": formatCount(hotKey.reads_per_second),
+    "writes/s": formatCount(hotKey.writes_per_second),
   }));
-  table("#slow", overview.slow_commands, (entry) => ({
-    command: code(entry.command),
-    duration: micros(entry.duration_us),
-    age: seconds(entry.age_seconds),
+  showTable("#slow", overview.slow_commands, (entry) => ({
+    command: codeElement(entry.command),
+    duration: formatMicros(entry.duration_us),
+    age: formatSeconds(entry.age_seconds),
     node: entry.node,
     client: entry.client,
   }));
@@ -154,7 +162,7 @@ async function refresh() {
     // Drop any credentials from the page's URL, because `fetch` rejects a URL that contains them.
     const response = await fetch(new URL("overview", location.origin + location.pathname), { signal });
     const body = await response.json();
-    if (response.ok) show(body);
+    if (response.ok) showOverview(body);
     else showState("unknown", body.detail);
     return ![401, 403].includes(response.status);
   } catch (error) {

@@ -1,4 +1,7 @@
 //! The `CLUSTER` subcommands, for Redis Cluster clients.
+//!
+//! The *first replica* of a slot is the first node in the slot's preference list. These commands present that
+//! node as the slot's master.
 
 use crate::client::commands::{cluster, cluster_keys};
 use crate::client::table::{self, CONTAINER, Command, Deprecation, Group, HELP, Handler, flags};
@@ -65,7 +68,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: 2,
         flags: flags("stale"),
         since: "3.0.0",
-        summary: "Show the 40-digit identifier of this node",
+        summary: "Show this node's ID, as 40 hexadecimal digits",
         ..DEFAULTS
     },
     Command {

@@ -32,8 +32,8 @@ pub(super) const COMMANDS: &[Command] = &[
         handler: Handler::Task(|cx, _| Box::pin(monitor::monitor(cx))),
         arity: 1,
         // In Gyre, the `loading` flag allows a command to run before the cluster has formed. Unlike in Redis,
-        // MONITOR does not have that flag, because until then the node has not loaded the ACL users, and so
-        // cannot check who may run the command.
+        // MONITOR does not have that flag, because a node loads the ACL users only once the cluster has
+        // formed, and without them it cannot check who may run the command.
         flags: flags("admin noscript stale no_multi"),
         since: "1.0.0",
         summary: "Stream the commands that clients send to any node of the cluster",

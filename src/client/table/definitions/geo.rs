@@ -82,7 +82,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "OW update"), keys(2, 0, 1, "RO access")],
         since: "6.2.0",
         summary: "Run GEOSEARCH, and overwrite the destination key with the matches",
-        complexity: "O(log N + M log M) for N members in the source, where M counts the members that are examined or stored and the destination's previous members",
+        complexity: "O(log N + M log M) for a source of N members; M is the number of members examined or stored, plus the previous size of the destination",
         arguments: "destination:key source:key from:<FROMMEMBER member|FROMLONLAT longitude-latitude:(longitude:double latitude:double)> by:<circle:(BYRADIUS radius:double unit:<M|KM|FT|MI>)|box:(BYBOX width:double height:double unit:<M|KM|FT|MI>)> [order:<ASC|DESC>] [count:(COUNT count:integer [ANY])] [STOREDIST]",
         ..DEFAULTS
     },

@@ -1,4 +1,4 @@
-//! Hashes.
+//! Commands on hashes.
 
 use crate::client::batch;
 use crate::client::collection_read;

@@ -10,6 +10,7 @@ use crate::client::table::{
 /// Default values for the entries in this file.
 const DEFAULTS: Command = Command { categories: categories("keyspace"), ..table::DEFAULTS };
 
+/// The entry of `RESTORE`. It is a constant because the entry of `RESTORE-ASKING` reuses most of its fields.
 const RESTORE: Command = Command {
     name: "restore",
     handler: Handler::Task(|cx, args| Box::pin(dump::restore(cx, args))),

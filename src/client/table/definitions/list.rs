@@ -1,4 +1,4 @@
-//! Lists.
+//! Commands on lists.
 
 use crate::client::batch;
 use crate::client::collection_read;

@@ -1,4 +1,4 @@
-//! Publish and subscribe.
+//! Publish/subscribe commands.
 
 use gyre_cluster::pubsub::SubscriptionKind;
 

@@ -1,4 +1,4 @@
-//! Scripts and functions.
+//! Commands that run and manage Lua scripts and functions.
 
 use crate::client::commands::{functions, scripting};
 use crate::client::table::{self, CONTAINER, Command, Group, HELP, Handler, categories, counted_keys, flags};
@@ -207,7 +207,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("noscript"),
         tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
         since: "2.6.0",
-        summary: "Unload every script on all nodes",
+        summary: "Remove every script from all nodes",
         arguments: "[flush-type:<ASYNC|SYNC>]",
         ..DEFAULTS
     },

@@ -56,7 +56,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("admin noscript loading stale"),
         tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
         since: "2.0.0",
-        summary: "Restart this node's INFO counters from zero",
+        summary: "Reset this node's INFO counters to zero",
         ..DEFAULTS
     },
     Command {

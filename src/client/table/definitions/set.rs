@@ -1,4 +1,4 @@
-//! Sets.
+//! Commands on sets.
 
 use crate::client::batch;
 use crate::client::collection_read;
@@ -96,7 +96,7 @@ pub(super) const COMMANDS: &[Command] = &[
         tips: &["nondeterministic_output"],
         keys: &[keys(1, 0, 1, "RW access delete")],
         since: "1.0.0",
-        summary: "Pick one member of a set, or up to a given number of members, uniformly at random, and remove them",
+        summary: "Pick up to a given number of members of a set (one by default) uniformly at random, and remove them",
         complexity: "O(M log N) for M members removed and a set of N members",
         arguments: "key [count:integer]",
         ..DEFAULTS

@@ -1,4 +1,4 @@
-//! Sorted sets.
+//! Commands on sorted sets.
 
 use crate::client::batch;
 use crate::client::collection_read;
@@ -337,7 +337,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "OW update"), keys(2, 0, 1, "RO access")],
         since: "6.2.0",
         summary: "Run ZRANGE, and overwrite the destination key with the result",
-        complexity: "O(log N + M log M) for N members in the source, where M counts the members that are stored and the destination's previous members",
+        complexity: "O(log N + M log M) for a source of N members; M is the number of members stored, plus the previous size of the destination",
         arguments: "dst:key src:key min max [sortby:<BYSCORE|BYLEX>] [REV] [LIMIT offset-count:(offset:integer count:integer)]",
         ..DEFAULTS
     },
@@ -348,7 +348,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("readonly movablekeys"),
         keys: &[counted_keys(1, "RO access")],
         since: "6.2.0",
-        summary: "List the members that occur in at least one key, with their scores weighted and aggregated",
+        summary: "List the members that occur in at least one of the sorted sets, with their scores weighted and aggregated",
         complexity: "O(N log N) for a total of N members across all keys",
         arguments: "numkeys:integer key... [WEIGHTS weight:integer...] [AGGREGATE aggregate:<SUM|MIN|MAX>] [WITHSCORES]",
         ..DEFAULTS
@@ -372,7 +372,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("readonly movablekeys"),
         keys: &[counted_keys(1, "RO access")],
         since: "6.2.0",
-        summary: "List the members that all keys have in common, with their scores weighted and aggregated",
+        summary: "List the members that all of the sorted sets have in common, with their scores weighted and aggregated",
         complexity: "O(K * M log N) for K keys, with M members in the smallest set and N in the largest",
         arguments: "numkeys:integer key... [WEIGHTS weight:integer...] [AGGREGATE aggregate:<SUM|MIN|MAX>] [WITHSCORES]",
         ..DEFAULTS
@@ -396,7 +396,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("readonly movablekeys"),
         keys: &[counted_keys(1, "RO access")],
         since: "7.0.0",
-        summary: "Count the members that all keys have in common, and stop counting at LIMIT",
+        summary: "Count the members that all of the sorted sets have in common, and stop counting at LIMIT",
         complexity: "O(K * M log N) for K keys, with M members in the smallest set and N in the largest",
         arguments: "numkeys:integer key... [LIMIT limit:integer]",
         ..DEFAULTS
@@ -408,7 +408,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("readonly movablekeys"),
         keys: &[counted_keys(1, "RO access")],
         since: "6.2.0",
-        summary: "List the members of the first key that occur in none of the others, in score order",
+        summary: "List the members of the first sorted set that occur in none of the others, in score order",
         complexity: "O(N log N) for a total of N members across all keys",
         arguments: "numkeys:integer key... [WITHSCORES]",
         ..DEFAULTS

@@ -77,7 +77,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
         since: "1.0.0",
-        summary: "Swap in a new string atomically, and reply with the one that it replaced",
+        summary: "Replace a string atomically, and reply with the old value",
         deprecated: Some(Deprecation { since: "6.2.0", replaced_by: "`SET ... GET`" }),
         arguments: "key value",
         ..DEFAULTS
@@ -89,7 +89,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW access delete")],
         since: "6.2.0",
-        summary: "Consume a string: read it and remove it in one atomic step",
+        summary: "Read a string and delete its key in one atomic step",
         arguments: "key",
         ..DEFAULTS
     },

@@ -15,16 +15,16 @@ use rocksdb::{DB, FlushOptions, properties};
 use super::int_property;
 
 /// Delay before the first check for a lost flush request. The delay doubles after each check, because
-/// frequent checks would do harm during a long operation such as a compaction. Concurrent writes then fill
-/// new memtables, and the check cannot tell those from memtables whose flush request was lost. It would flush
-/// them early, into many small files.
+/// frequent checks during a long operation, such as a compaction, would create many small files. During such
+/// an operation, concurrent writes fill new memtables. The check cannot tell those from memtables whose flush
+/// request was lost, so it flushes them early.
 const FIRST_CHECK_DELAY: Duration = Duration::from_millis(100);
 
 /// Runs `work`, a function that waits for a flush of the memtables that hold rows. Meanwhile, a watchdog
 /// thread repeats the flush request if RocksDB has lost it.
 pub(super) fn with_flush_watchdog<T>(db: &DB, work: impl FnOnce() -> T) -> T {
     thread::scope(|scope| {
-        // `_running` is dropped when `work` returns or unwinds, which stops the watchdog thread.
+        // `_stop_sender` is dropped when `work` returns or unwinds, which stops the watchdog thread.
         let (_running, finished) = mpsc::channel::<()>();
         let watch = move || {
             let mut delay = FIRST_CHECK_DELAY;

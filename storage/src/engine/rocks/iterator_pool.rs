@@ -24,7 +24,7 @@ use crate::error::StorageError;
 const POOL_SIZE: usize = 16;
 
 self_cell!(
-    /// An iterator with the database it belongs to.
+    /// An iterator, together with the database that it reads.
     struct PooledIterator {
         owner: Arc<DB>,
         #[covariant]
@@ -47,6 +47,7 @@ pub(super) struct IteratorPool {
 }
 
 thread_local! {
+    /// The index of the pool entry that this thread uses. It is assigned on the thread's first read.
     static POOL_INDEX: Cell<Option<usize>> = const { Cell::new(None) };
 }
 

@@ -1,11 +1,12 @@
-//! Detects a kind of corruption that RocksDB misses in its manifest, the log that lists a database's SST
-//! files.
+//! Detects a kind of corruption that RocksDB fails to detect in its manifest, the log that lists a database's
+//! SST files.
 //!
 //! RocksDB treats a manifest record whose length extends past the end of the file as a torn write. If the
 //! record is in fact complete and only its length field is corrupt, RocksDB silently drops all later records
 //! and deletes the SST files that those records list. The checksum tells the two cases apart: if the record
 //! is complete, some prefix of the bytes after its length field matches the checksum. The layout is defined
-//! in RocksDB's `db/log_format.h`: blocks of `{ checksum u32, length u16, type u8, payload }`.
+//! in RocksDB's `db/log_format.h`: the file consists of 32 KiB blocks, which hold records of the form `{
+//! checksum u32, length u16, type u8, payload }`.
 
 use std::fs;
 use std::path::Path;

@@ -7,8 +7,8 @@ use rocksdb::Options;
 /// row.
 const BUCKET_BYTES: usize = 256;
 
-/// Options for the memtable of `storage/memtable/rows.cc`, with enough buckets for a memtable of `bytes`
-/// bytes. The database must not allow concurrent memtable writes.
+/// Options for the memtable of `storage/memtable/rows.cc`, with enough buckets for a memtable of size
+/// `memtable_bytes`. The database must not allow concurrent memtable writes.
 ///
 /// The memtable is designed for keys whose first four bytes are uniformly distributed. It also orders any
 /// other keys correctly, but is then only as fast as a skip list.
@@ -39,6 +39,7 @@ mod tests {
 
     use super::*;
 
+    /// A write buffer size that no test reaches, so that all entries stay in the memtable.
     const NEVER_FLUSH_BYTES: usize = 64 << 20;
 
     fn open(memtable_bytes: usize) -> (TempDir, DB) {
@@ -76,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn the_options_file_names_the_custom_memtable() {
+    fn the_options_file_of_rocksdb_shows_that_the_custom_memtable_is_in_use() {
         let (dir, _db) = open(2 << 20);
         let options = fs::read_dir(dir.path())
             .unwrap()
@@ -180,7 +181,7 @@ mod tests {
                     "read {} keys, but the writers had completed {before:?} writes",
                     forward.len()
                 );
-                assert_eq!(forward, backward, "an iterator reads a consistent snapshot");
+                assert_eq!(forward, backward, "both directions of one iterator must see the same snapshot");
                 for (writer, count) in (0..).zip(&before).filter(|(_, count)| **count > 0) {
                     let last = key_of(writer, count - 1);
                     assert!(db.get(&last).unwrap().is_some());

@@ -47,7 +47,7 @@ const REPLAY_PASSES: usize = 3;
 struct SalvageCopy {
     source: Arc<DB>,
     target: DB,
-    /// The last sequence number replayed from the log.
+    /// The sequence number of the last write that was replayed from the source's write-ahead log.
     replayed_sequence: u64,
     options: WriteOptions,
 }
@@ -164,8 +164,8 @@ impl SalvageCopy {
         Ok(gaps)
     }
 
-    /// Removes the keys at the first ring position of each gap, because only some of their rows may have been
-    /// copied. For example, a long string is stored as a row and several further entries (*parts*). If the
+    /// Removes the keys at the first ring position of each gap, because those keys may have been copied only
+    /// partly. For example, a long string is stored as a row and several further entries (*parts*). If the
     /// row were kept although a part is missing, the replica would appear to be up to date, so anti-entropy
     /// would never repair the string.
     fn remove_partial_keys(&self, gaps: &[PrefixRange]) -> Result<(), StorageError> {
@@ -183,7 +183,7 @@ impl SalvageCopy {
         with_flush_watchdog(&self.target, || Family::ALL.into_iter().try_for_each(flush))
     }
 
-    /// Replays the corrupt database's log into the copy, up to its current end.
+    /// Replays the corrupt database's write-ahead log into the copy, up to the latest write.
     fn replay_log(&mut self) -> Result<(), StorageError> {
         let end = self.source.latest_sequence_number();
         while self.replayed_sequence < end {
@@ -203,7 +203,7 @@ impl SalvageCopy {
         Ok(())
     }
 
-    /// Writes and clears `batch` if it has at least `bytes_min` bytes.
+    /// Writes `batch` to the copy and clears it, if it has at least `bytes_min` bytes.
     fn write(&self, batch: &mut Batch, bytes_min: usize) -> Result<(), StorageError> {
         if batch.is_empty() || batch.bytes() < bytes_min {
             return Ok(());
@@ -225,7 +225,7 @@ fn open_repaired_checkpoint(db: &DB, dir: &Path) -> Result<DB, StorageError> {
     DB::open_for_read_only(&options, dir, false).map_err(storage_error)
 }
 
-/// The row's key in the expiry index, if it needs an entry.
+/// The row's key in the expiry index, or `None` if the row needs no entry in that index.
 fn expiry_entry(row_key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
     let (decoded_key, value) = (decode_row_key(row_key).ok()?, decode_row_value(value).ok()?);
     let key = KeyRef::at(decoded_key.db, decoded_key.key, u64::from(decoded_key.prefix) << 32);
@@ -284,8 +284,9 @@ fn end_of_gap(db: &DB, start: u64) -> Result<u64, StorageError> {
     Ok(end)
 }
 
-/// An iterator over the rows from `prefix` on. The caller must discard the iterator after its first error,
-/// because later seeks with the same iterator may fail even where the data is intact.
+/// An iterator that starts at the first row whose position prefix is at least `prefix`. The caller must
+/// discard the iterator after its first error, because later seeks with the same iterator may fail even where
+/// the data is intact.
 fn rows_from(db: &DB, prefix: u64) -> DBRawIterator<'_> {
     let mut options = ReadOptions::default();
     options.set_total_order_seek(true);

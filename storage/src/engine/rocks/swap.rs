@@ -1,12 +1,12 @@
 //! Crash-safe replacement of a closed database's files with those of a copy: after a crash at any point,
 //! either the old database or the copy is complete.
 //!
-//! The name of a subdirectory of the data directory records how far the replacement has progressed:
+//! The name of a subdirectory of the data directory records how far the replacement has progressed.
 //!
 //! ```text
-//! mending/   the copy is still being built in this scratch directory; a restart discards it
-//! mended/    the copy is complete; the old files in the data directory must be removed
-//! moving/    the old files are gone; the copy's files must be moved to the data directory
+//! building/  the copy is still being built in this scratch directory; a restart discards it
+//! complete/  the copy is complete; the old files in the data directory must be removed
+//! moving/    the old files have been removed; the copy's files must be moved to the data directory
 //! ```
 
 use std::fs::{self, File};
@@ -16,8 +16,8 @@ use std::path::{Path, PathBuf};
 use super::path_error;
 use crate::error::StorageError;
 
-pub(super) const SCRATCH: &str = "mending";
-const COMPLETE: &str = "mended";
+pub(super) const SCRATCH: &str = "building";
+const COMPLETE: &str = "complete";
 const MOVING: &str = "moving";
 
 /// Removes the scratch directory of the database in `dir`, if there is one.
@@ -89,9 +89,9 @@ mod tests {
         files_with_content
     }
 
-    /// A crash may leave any step partly done.
+    /// A crash may interrupt the replacement after any number of files have been removed or moved.
     #[test]
-    fn an_interrupted_swap_is_completed_from_any_step() {
+    fn an_interrupted_replacement_is_completed_regardless_of_where_it_stopped() {
         let (old, new) = (["1", "2", "3"], ["2", "3", "4"]);
         for (removed, moved) in (0..=3).map(|removed| (removed, 0)).chain((1..=3).map(|moved| (3, moved))) {
             let dir = tempfile::tempdir().unwrap();

@@ -23,15 +23,15 @@ use crate::superseded::SupersededFilter;
 const BLOOM_BITS: f64 = 15.0;
 /// Memtable size for rarely written column families.
 const SMALL_MEMTABLE_BYTES: usize = 4 << 20;
-/// The write buffer for rows is split into at most this many small memtables, which are merged when they are
-/// flushed. An insert then searches a structure that fits in the CPU cache, and yet a flush writes as large
-/// an SST file as it would with a single large memtable. The cost is that RocksDB starts a new write-ahead
-/// log file for each memtable.
+/// The write buffer for rows ([`StoreOptions::memtable_bytes`]) is split into at most this many small
+/// memtables, which are merged when they are flushed. An insert then searches a structure that fits in the
+/// CPU cache, and yet a flush writes as large an SST file as it would with a single large memtable. The cost
+/// is that RocksDB starts a new write-ahead log file for each memtable.
 const MEMTABLES_PER_FLUSH_MAX: usize = 32;
 /// Minimum size of each of those small memtables.
 const ROW_MEMTABLE_BYTES_MIN: usize = 1 << 20;
-/// RocksDB blocks writes when the unflushed row memtables reach this multiple of
-/// [`StoreOptions::memtable_bytes`].
+/// Maximum number of pending memtable flushes, each of about [`StoreOptions::memtable_bytes`]. RocksDB blocks
+/// writes when that much row data is waiting to be flushed.
 pub(super) const FLUSHES_WAITING_MAX: usize = 3;
 /// The numbers of level-0 files that trigger a compaction, a write slowdown, and a write stop. Allowing more
 /// files means fewer compactions. That saves work, because each compaction also rewrites data of the next
@@ -47,8 +47,8 @@ const DELETIONS_TRIGGER: usize = 2_048;
 const BLOCK_BYTES: usize = 8 << 10;
 /// The compression algorithm of each level. Level 0 and the base level (the level into which level 0 is
 /// compacted) use LZ4. If the data set is small, these two levels hold all of it, and every compaction of
-/// level 0 rewrites them, so compression must be fast. The larger levels use Zstd, because data stays there
-/// longer and space matters more than CPU time.
+/// level 0 rewrites them, so compression must be fast. The last entry applies to all larger levels. They use
+/// Zstd, because data stays there longer and space matters more than CPU time.
 const COMPRESSION: [DBCompressionType; 3] =
     [DBCompressionType::Lz4, DBCompressionType::Lz4, DBCompressionType::Zstd];
 /// Each time RocksDB has written this many bytes to a file, it asks the OS to start writing them to disk, so
@@ -58,7 +58,7 @@ const SYNC_STEP_BYTES: u64 = 1 << 20;
 const LOG_BYTES_MAX: usize = 8 << 20;
 const LOG_FILES_MAX: usize = 4;
 
-/// Options for the database and its families.
+/// Options for the database and its column families.
 pub(super) struct Tuning {
     pub(super) database: Options,
     pub(super) memtable_bytes: usize,
@@ -104,11 +104,11 @@ impl Tuning {
         options.set_target_file_size_base(self.memtable_bytes as u64);
         // A row key begins with its position prefix (the slot and 18 bits of the Redis key's hash), which has
         // a fixed length and is rarely the same for two Redis keys. So a Bloom filter on that prefix works
-        // almost as well as a filter on the whole Redis key. Extracting the whole Redis key from a row key
-        // would need a callback from RocksDB into Rust.
+        // almost as well as a filter on the whole Redis key. The whole key is not used, because extracting it
+        // from a row key would need a callback from RocksDB into Rust.
         options.set_prefix_extractor(SliceTransform::create_fixed_prefix(PREFIX_BYTES));
         // A read that misses the row cache searches the memtables, and most of them do not contain the key.
-        // With a Bloom filter, the read can rule out such a memtable without scanning a bucket.
+        // With a Bloom filter, the read can rule out such a memtable without searching it.
         options.set_memtable_prefix_bloom_ratio(MEMTABLE_BLOOM_RATIO);
         options.set_compaction_filter_factory(FilterFactory(self.flush_versions.clone()));
         options
@@ -156,7 +156,7 @@ fn database(options: &StoreOptions) -> Options {
     database.create_missing_column_families(true);
     database.set_max_background_jobs(saturating_i32(options.background_jobs.max(2)));
     database.set_max_open_files(saturating_i32(options.open_sst_files_max));
-    // The custom memtable supports only one writer at a time.
+    // Gyre's own memtable (`Memtable::Buckets`) supports only one writer at a time.
     database.set_allow_concurrent_memtable_write(options.memtable == Memtable::SkipList);
     // A crash or power failure can leave a partly written record only at the end of the write-ahead log. Any
     // other invalid record is corruption.

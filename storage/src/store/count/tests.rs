@@ -67,7 +67,7 @@ fn cached_keys_are_counted_without_reading_a_row() {
 
 /// A regression test for a bug that the simulation found (seed 1365, three nodes).
 #[test]
-fn a_slot_counted_while_the_clock_was_ahead_is_counted_again() {
+fn a_slot_counted_while_the_clock_was_ahead_is_recounted_after_the_clock_is_corrected() {
     let disk = MemoryDisk::new();
     set(&open(&disk, 8 << 20), 0..1, 1);
     let store = open(&disk, 8 << 20);
@@ -84,7 +84,7 @@ fn a_slot_counted_while_the_clock_was_ahead_is_counted_again() {
 /// Rows may arrive in any order: here the key is deleted twice, and a counter cell that is based on the
 /// second tombstone arrives before that tombstone.
 #[test]
-fn a_counter_is_not_counted_until_its_base_register_arrives() {
+fn a_counter_key_is_left_out_of_the_key_count_until_its_base_register_arrives() {
     let store = open(&MemoryDisk::new(), 8 << 20);
     let add = |base, hlc| {
         let counter = Body::Counter { base: version(base), sum: 1 };
@@ -199,8 +199,8 @@ fn the_key_filter_stays_incomplete_if_there_are_too_many_keys() {
 /// An operation on the store.
 #[derive(Clone, Copy, Debug)]
 enum Event {
-    /// Writes a row of the given `kind`: 0 is a tombstone, 1 a counter row, 2 a value, and anything higher a
-    /// value that expires after `expiry` milliseconds.
+    /// Writes a row of the given `kind`: 0 is a tombstone, 1 is a counter row, 2 is a value, and anything
+    /// higher is a value that expires after `ttl_ms` milliseconds.
     Write {
         db: u8,
         key: u8,
@@ -211,13 +211,13 @@ enum Event {
     DeleteFallbackRows {
         key: u8,
     },
-    /// Flushes `db` at the version that was current `ago` events earlier.
+    /// Flushes `db` at the version that was current `events_ago` events earlier.
     Flush {
         db: u8,
         ago: u64,
     },
     /// Runs tombstone GC: removes the keys that the previous `Purge` hid, then hides the keys that were dead
-    /// (deleted or expired) `ago` events earlier.
+    /// (deleted or expired) `events_ago` events earlier.
     Purge {
         ago: u64,
     },
@@ -245,7 +245,7 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// A store, the current time, and the last assigned timestamp.
+/// The state of a property test: a store, the current time, and the last assigned timestamp.
 struct World {
     disk: MemoryDisk,
     row_cache_bytes: usize,

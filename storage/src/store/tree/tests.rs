@@ -9,7 +9,7 @@ use crate::row::{Body, Cell, Row};
 use crate::tree::PendingMarks;
 use crate::version::{Hlc, Version};
 
-/// Two keys in one segment, then two in a segment of another slot.
+/// The first two keys share a segment. The last two share a segment of another slot.
 const KEYS: [&[u8]; 4] = [b"{slot}0", b"{slot}30", b"{other}1", b"{other}6"];
 
 #[test]
@@ -145,9 +145,9 @@ fn initial_disk() -> MemoryDisk {
     disk
 }
 
-/// Runs `steps` on a new disk, and checks the Merkle trees. If `surviving` is given, a power failure is
-/// simulated before the check, and only that many unsynced batches survive it. Returns the number of unsynced
-/// batches after the steps, or `None` if this interleaving would block.
+/// Runs `steps` on a new disk, and checks the Merkle trees. If `surviving_batches` is given, a power failure
+/// is simulated before the check, and only that many unsynced batches survive it. Returns the number of
+/// unsynced batches after the steps, or `None` if this interleaving would block.
 fn run(steps: &[Step], surviving: Option<usize>) -> Option<usize> {
     let disk = initial_disk();
     let store = open(&disk);
@@ -216,7 +216,7 @@ fn ending_a_generation_waits_for_its_commits_to_finish() {
         });
         std::thread::sleep(std::time::Duration::from_millis(100));
         assert!(!has_generation_ended.load(Ordering::SeqCst));
-        // `take` does not wait for a commit of the next generation.
+        // `advance_generation` does not wait for a commit of the next generation.
         let later = store.tree.begin(&mut store.batch());
         pending_marks.confirm_written();
         while !has_generation_ended.load(Ordering::SeqCst) {

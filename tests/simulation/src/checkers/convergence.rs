@@ -19,8 +19,8 @@ pub struct ConvergenceCounts {
 }
 
 impl Checkers {
-    /// Checks the final state of `key`. `record` is the result of a read at ALL, and `wall` is the wall-clock
-    /// time of that read.
+    /// Checks the final state of the key with index `key_index`. `record` is the result of a read at ALL, and
+    /// `read_time` is the wall-clock time of that read.
     pub(crate) fn check_final_state(
         &self,
         key: usize,
@@ -53,7 +53,7 @@ impl Checkers {
         Ok(())
     }
 
-    /// Compares the replicas of every key.
+    /// Counts the keys whose replicas agree, and the keys whose replicas differ.
     pub(crate) fn count_converged_keys(&self, keys: &[Key], nodes: &[Node], env: &Env) -> ConvergenceCounts {
         let mut counts = ConvergenceCounts::default();
         for (index, key) in keys.iter().enumerate() {
@@ -86,14 +86,15 @@ impl Checkers {
     }
 }
 
-/// Normalizes a record by dropping the cells that its register (its string value or tombstone) has
-/// permanently superseded. A replica need not have such cells, so they must not count as a difference.
+/// Prepares a record for comparison by dropping the cells that are permanently superseded by the key's
+/// register (the cell that holds its string value or tombstone). A replica need not have such cells, so they
+/// must not count as a difference.
 pub(crate) fn normalize(record: &Record, key: KeyRef<'_>) -> Record {
     let base = record.base();
     let superseded_actors: Vec<u64> =
         record.counters().filter(|cell| cell.base < base).map(|cell| cell.actor).collect();
-    // Replicas may also legitimately differ in the tombstones of elements, and in the expiry of a collection
-    // that has no live elements, so those rows are dropped too.
+    // Replicas may also legitimately differ in the tombstones of elements, in a collection's metadata row,
+    // and in the expiry of a collection that has no live elements, so those rows are dropped too.
     let elements = record.elements().filter(|elements| elements.kind().is_some());
     let mut builder = gyre_storage::RecordBuilder::default();
     for row in record.rows(key) {

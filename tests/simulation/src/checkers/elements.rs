@@ -6,8 +6,8 @@
 //! operations had a quorum that overlaps the read's quorum. The same rule applies to all other kinds of keys
 //! (see `quorum.rs`).
 //!
-//! Only the reply of a pop identifies the member that it removed. A pop without a reply may have removed any
-//! member or none, so the number of missing members must not exceed the number of such pops.
+//! The checker learns which member a pop has removed only from the pop's reply. A pop without a reply may
+//! have removed any member or none, so the number of missing members must not exceed the number of such pops.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -62,13 +62,14 @@ pub(crate) struct ElementChecker {
     pops_in_doubt: BTreeSet<u64>,
     /// Members that were popped at consistency levels that guarantee at-most-once delivery.
     delivered: BTreeSet<u64>,
-    /// Index `h - 1` holds the operations that at least `h` replicas have applied.
+    /// The entry at index `h - 1` holds the additions and removals that at least `h` replicas have applied.
     by_holder_count: Vec<ElementLowerBound>,
     /// Operations acknowledged at any level. The final state must reflect them.
     acknowledged: ElementLowerBound,
     /// Operations that were stored on at least two nodes at the time of their acknowledgment.
     durable: ElementLowerBound,
-    /// The operations of `durable` that at least two nodes still hold, despite any data loss since then.
+    /// The operations of `acked_on_two_nodes` that at least two nodes still hold, despite any data loss since
+    /// then.
     on_two_nodes: ElementLowerBound,
 }
 
@@ -86,7 +87,7 @@ impl ElementChecker {
         }
     }
 
-    /// Whether the key has reached its limit of added members.
+    /// Whether clients have requested the addition of [`MEMBERS_MAX`] members, so that they must add no more.
     pub(crate) fn is_full(&self) -> bool {
         self.requested.len() >= MEMBERS_MAX
     }
@@ -233,7 +234,7 @@ impl ElementChecker {
         Ok(())
     }
 
-    /// The live members of `record`.
+    /// The live members of `record`. Fails if a member was never added, or occurs twice.
     fn members(&self, record: &Record) -> Result<BTreeSet<u64>, String> {
         let (mut members, kinds) = (BTreeSet::new(), [ElementKind::Set, ElementKind::List]);
         let elements = record.elements().into_iter();
@@ -248,8 +249,8 @@ impl ElementChecker {
         Ok(members)
     }
 
-    /// Checks that `visible`, the members that the operation observed, reflects every addition and removal in
-    /// the operation's lower bound.
+    /// Checks that `visible_members`, the set of members that the operation observed, reflects every addition
+    /// and removal in the operation's lower bound.
     fn check_visible(&self, operation: &Operation, visible: &BTreeSet<u64>) -> Verdict {
         let lower_bound = operation.element_bound.as_deref();
         lower_bound
@@ -257,6 +258,8 @@ impl ElementChecker {
             .map_err(|message| format!("{message}\n{operation}"))
     }
 
+    /// Checks that no member that `lower_bound` lists as added is lost, and that none that it lists as
+    /// removed has reappeared.
     fn check(&self, visible: &BTreeSet<u64>, lower_bound: &ElementLowerBound) -> Verdict {
         self.check_lost(lower_bound, |member| visible.contains(member))?;
         let resurrected = lower_bound.removed.iter().find(|member| visible.contains(member));

@@ -35,14 +35,15 @@ pub(crate) struct PendingHint {
     pub(crate) target: u64,
 }
 
-/// Tracks the lost hints that exempt a row from the check.
+/// Tracks the events in which hints may have been lost. The rows that those hints were for are exempt from
+/// the check.
 #[derive(Default)]
 pub(crate) struct HandoffChecker {
     /// Hints that were requested but are not yet stored.
     requested: BTreeSet<PendingHint>,
-    /// Rows for which a hint was not stored.
+    /// The key index and the version of each row for which a hint was not stored.
     exempt_rows: BTreeSet<(usize, Version)>,
-    /// For each time that a node's process stopped, the index of the node and the time.
+    /// Every stop of a process, as the index of the node and the time of the stop.
     stops: Vec<(usize, Micros)>,
     /// The most recent time at which a machine lost rows or a hint expired.
     lost_at: Option<Micros>,
@@ -67,6 +68,7 @@ impl HandoffChecker {
         self.exempt_rows.insert((key, version));
     }
 
+    /// Records that the process of `node` has stopped.
     pub(crate) fn record_stop(&mut self, node: usize, now: Micros) {
         self.stops.push((node, now));
     }
@@ -93,7 +95,7 @@ impl HandoffChecker {
         is_pending || self.exempt_rows.contains(&(key, version))
     }
 
-    /// Whether a replica is allowed to lack the row.
+    /// Whether a replica is allowed to lack the row of `version`, whose write started at `started_at`.
     fn is_exempt(&self, key: usize, version: Version, started_at: Micros) -> bool {
         let is_stopped = |&(node, at): &(usize, Micros)| {
             node_id(node).0 == version.node && (started_at..started_at + HINT_CREATION_TIME_MAX).contains(&at)
@@ -106,8 +108,8 @@ impl HandoffChecker {
     /// Checks that every fallback, when it deleted a hint, also deleted the rows that it held for that hint.
     /// A fallback may keep a record that contains a counter or sibling cell that the fallback itself has
     /// written, because the fallback computes its next write to the key from that cell. The check is skipped
-    /// once a process has stopped, a hint has expired or a disk has rejected a write: in those cases,
-    /// tombstone GC finds the orphaned rows later.
+    /// once a process has stopped, a hint has expired or a disk has rejected a write: in those cases, a
+    /// fallback may be left with orphaned rows, which tombstone GC finds later.
     pub(crate) fn check_fallback_rows_deleted(&self, nodes: &[Node], ring: &Ring) -> Verdict {
         if !self.stops.is_empty() || self.lost_at.is_some() || self.has_orphaned_rows {
             return Ok(());

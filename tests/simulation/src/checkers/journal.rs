@@ -23,10 +23,10 @@ use crate::random::mix;
 /// bound on the node's hybrid logical clock. It is persisted, and the clock resumes from it after a restart.
 const CLOCK_MARK_LEAD_MS: u64 = 400;
 
-/// The longest time after its client has received `-TIMEOUT` at which an operation may still write a row. The
-/// limit allows for two delays. First, a primary may start a forwarded operation as late as the deadline that
-/// the forwarding node has set, and the clocks of the two nodes may differ. Second, the operation may then
-/// run until its own timeout.
+/// How long an operation may still write a row after its client has received `-TIMEOUT`. The limit allows for
+/// two delays. First, a primary may start a forwarded operation as late as the deadline that the forwarding
+/// node has set, and the clocks of the two nodes may differ. Second, the operation may then run until its own
+/// timeout.
 const LATE_WRITE_DELAY_MAX: Micros = 8 * SECOND;
 
 /// The journal entry of a row.
@@ -42,9 +42,9 @@ struct JournalEntry {
 struct KeyRows {
     /// The entry of each row, by its cell and version.
     rows: BTreeMap<(Cell, Version), JournalEntry>,
-    /// For each operation, the lowest version among the rows in which the last marker is that operation's. An
-    /// operation has two such rows if one node's compare-and-set was not accepted, and another node executed
-    /// the operation instead.
+    /// For each operation, the lowest version among the rows that it wrote. A row is attributed to the
+    /// operation whose marker comes last in the row's value. An operation has written two rows if one node's
+    /// compare-and-set was not accepted, and another node executed the operation instead.
     versions_by_tag: BTreeMap<u64, Version>,
     /// The dot (the unique ID in a dotted version vector) of the sibling that each operation wrote.
     dots: BTreeMap<u64, Dot>,
@@ -60,8 +60,8 @@ pub(crate) struct Journal {
     /// For each node and key, the greatest version that the node has assigned, or has returned to a client,
     /// since the node started.
     known_versions: BTreeMap<(usize, usize), Version>,
-    /// For each node and key, the greatest version that the node has assigned and acknowledged, across
-    /// restarts.
+    /// For each node and key, the greatest version that the node has assigned to an acknowledged write.
+    /// Unlike `known_versions`, this map is kept when the node restarts.
     acknowledged: BTreeMap<(usize, usize), Version>,
     /// Whether every node has used approximately the correct time so far.
     is_time_correct: bool,
@@ -72,7 +72,7 @@ pub(crate) struct Journal {
     /// The versions of all flushes (`FLUSHDB`). Each acts as a tombstone for all keys of the flushed
     /// database.
     flush_versions: BTreeSet<Version>,
-    /// The end time of each operation with an unknown outcome, by tag.
+    /// The end time of each operation that has timed out, by tag.
     in_doubt: BTreeMap<u64, Micros>,
 }
 
@@ -91,7 +91,7 @@ impl Journal {
         }
     }
 
-    /// Records that an operation ended at `now` with an unknown outcome.
+    /// Records that an operation timed out at `now`, so that its outcome is unknown.
     pub(crate) fn record_in_doubt(&mut self, tag: u64, now: Micros) {
         self.in_doubt.insert(tag, now);
     }
@@ -105,6 +105,8 @@ impl Journal {
         }
     }
 
+    /// Checks that `version`, which `node` has just assigned, exceeds every version of `key` that the node
+    /// has previously assigned or returned.
     fn check_new_version(&mut self, node: usize, key: usize, version: Version) {
         let greatest = self.known_versions.entry((node, key)).or_default();
         let before = std::mem::replace(greatest, version.max(*greatest));
@@ -144,7 +146,7 @@ impl Journal {
         self.rows_created += 1;
         let rows = &mut self.keys[key];
         rows.rows.insert(id, journal_entry(row));
-        // A patch is a row that changes several elements. Record each element as a row of its own.
+        // A patch is a row that changes several elements. Record each element as a separate row.
         if let (Cell::Patch, Body::Value(patch)) = (row.cell, row.body) {
             for PatchedElement { id, version, content } in
                 Patch::read(patch, row.version).expect("a sent patch is well-formed")
@@ -203,8 +205,9 @@ impl Journal {
         &self.keys[key].element_ids
     }
 
-    /// Records the IDs of the elements in `row`, which a node is storing. They are not recorded when the row
-    /// is sent, because an element whose compare-and-set is rejected may get a different ID in the retry.
+    /// Records the IDs of the elements in `row`, which a node is storing. The IDs are not recorded earlier,
+    /// when the row is sent, because an element whose compare-and-set is rejected may get a different ID in
+    /// the retry.
     pub(crate) fn record_stored(&mut self, row: &Row<'_>) {
         let (Some(key), Cell::Patch, Body::Value(patch)) = (Key::index_of(row.key.key), row.cell, row.body)
         else {
@@ -218,7 +221,8 @@ impl Journal {
         }
     }
 
-    /// Checks a row that a replica receives against the journal.
+    /// Checks that a row that a replica receives is in the journal, with the same content. The only change
+    /// allowed is that the expiry sweeper has turned an expired value into a tombstone.
     pub(crate) fn check_received(&mut self, row: &Row<'_>) {
         let Some(key) = Key::index_of(row.key.key).filter(|_| !self.is_flush(row)) else { return };
         let entry = self.keys[key].rows.get(&(row.cell, row.version));
@@ -290,15 +294,15 @@ impl Journal {
         self.keys[key].versions_by_tag.get(&tag).copied()
     }
 
-    /// The expiry of a register row.
+    /// The expiry time of the key's register row of `version`, in Unix milliseconds.
     pub(crate) fn expiry_ms(&self, key: usize, version: Version) -> Option<u64> {
         self.keys[key].rows.get(&(Cell::Register, version))?.expiry_ms
     }
 
-    /// Whether tombstone GC may have removed the key's row of `version`. That is the case if some row, either
-    /// that one or a later one, both has a timestamp at or below `gc_watermark` and may have deleted the key.
-    /// Three kinds of rows may have deleted the key: a tombstone, a value that expired at or before the
-    /// watermark, and a sibling row, because it may record a deletion.
+    /// Whether tombstone GC may have removed the key's row of `version`. That is the case if this row or a
+    /// later one counts as a deletion of the key, and has a timestamp at or below `gc_watermark`. Three kinds
+    /// of rows count as deletions: tombstones, values that expired at or before the watermark, and sibling
+    /// rows (because a sibling row may record a deletion).
     pub(crate) fn is_purgeable(&self, key: usize, version: Version, gc_watermark: Hlc) -> bool {
         let is_deletion = |entry: &JournalEntry| {
             entry.is_tombstone
@@ -315,7 +319,7 @@ impl Journal {
         self.rows_created
     }
 
-    /// Records an invariant violation on a node.
+    /// Records an invariant violation. Only the first one is kept.
     pub(crate) fn record_violation(&mut self, message: String) {
         self.violation.get_or_insert(message);
     }
@@ -340,7 +344,8 @@ fn content_hash(row: &Row<'_>) -> u64 {
     match row.body {
         Body::Tombstone => mix(1),
         Body::Value(value) | Body::ValueWithEncoding(_, value) => mix(expiry ^ 2) ^ hash_of(value),
-        // Hash everything except the values, which the expiry sweeper may remove individually.
+        // Hash everything except the siblings' values, because the expiry sweeper may remove any of those
+        // values from the row.
         Body::Siblings { base, set } => {
             let set = SiblingSet::decode(set).expect("a sent sibling set is well-formed");
             let seen = set.seen().iter().map(|dot| (dot, 0));
@@ -404,7 +409,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tags_are_read_back_from_the_markers_in_a_value() {
+    fn tags_are_parsed_from_the_markers_in_a_value() {
         let value = format!("{}{}{}...", marker(4), marker(19), marker(7)).into_bytes();
         assert_eq!(last_marker_tag(&value), Some(7));
         assert_eq!(marker_tags(&value), [4, 19, 7]);

@@ -38,17 +38,18 @@ pub(crate) struct KeyChecker {
     /// The greatest version that an acknowledged flush is known to have deleted. The flush has also deleted
     /// all older versions.
     pub(super) flush_version: Version,
-    /// The greatest version that at least two nodes had stored when it was acknowledged.
+    /// The greatest version among the writes that at least two nodes had stored at the time of their
+    /// acknowledgment.
     pub(super) durable: Version,
-    /// The same as `durable`, except that data loss lowers it to a version that at least two nodes still
-    /// hold.
+    /// The same as `acked_on_two_nodes`, except that data loss lowers it to a version that at least two nodes
+    /// still hold.
     pub(super) on_two_nodes: Version,
     /// The versions of acknowledged writes.
     pub(super) acknowledged_versions: Vec<Version>,
     /// The sum of all increments ever requested.
     pub(super) requested_sum: i64,
-    /// Whether all writes so far were at STRICT QUORUM or above, and no replica has lost rows.
-    /// Read-modify-writes must then be serial (take effect one at a time) under every fault.
+    /// Whether all writes so far were at STRICT QUORUM or above, and no replica has lost rows. While this is
+    /// true, read-modify-writes must be serial (take effect one at a time), whatever faults occur.
     pub(super) is_strict: bool,
     pub(super) log: LogChecker,
     pub(super) lock: LockChecker,
@@ -104,8 +105,8 @@ impl KeyChecker {
         );
         self.check_not_resurrected(record, env, operation)?;
         if record.view(wall).is_some() && !record.has_siblings() {
-            // A long string is stored in chunks, which are elements like those of a collection. Its expiry is
-            // then a separate element, which can change independently of the register row.
+            // A long string is stored in chunks, which are elements like those of a collection. The string's
+            // expiry is then a separate element, which can change independently of the register row.
             let elements_with_expiry =
                 record.elements().filter(|collection| collection.version_of(ElementId::EXPIRY).is_some());
             let expiry_ms = match elements_with_expiry {
@@ -119,7 +120,7 @@ impl KeyChecker {
             let true_time_ms = true_time_ms(env.queue.now());
             ensure!(
                 expiry_ms.is_none_or(|at| at + EXPIRY_LAG_MS_MAX > true_time_ms) || !env.is_time_correct(),
-                "a value that expired at {expiry_ms:?} was read at {true_time_ms}\n{operation}"
+                "a value that expired at {expiry_ms:?} was read at true time {true_time_ms}\n{operation}"
             );
         }
         let expired =
@@ -160,8 +161,8 @@ impl KeyChecker {
         Ok(())
     }
 
-    /// Whether `record` contains the row of `version` or a newer one, or lacks it only because the key was
-    /// deleted and tombstone GC may have removed its rows.
+    /// Whether `record` contains the row of `version` or a newer one, or is empty because the key was deleted
+    /// and tombstone GC may have removed the key's rows.
     pub(crate) fn contains_version(&self, record: &Record, version: Version, env: &Env) -> bool {
         let is_purged = || env.journal.is_purgeable(self.index, version, env.gc_watermark(self.slot));
         record.base() >= version || record.base() == Version::ZERO && is_purged()
@@ -178,7 +179,7 @@ impl KeyChecker {
             agreed_version.is_none_or(
                 |agreed_version| returned.is_none_or(|returned| returned.version >= *agreed_version)
             ),
-            "a read saw {returned:?}, but its replicas had agreed on {agreed_version:?} or later\n{operation}"
+            "a read saw {returned:?}, but all replicas have {agreed_version:?} or later\n{operation}"
         );
         Ok(())
     }
@@ -196,6 +197,7 @@ impl KeyChecker {
         Ok(())
     }
 
+    /// Checks the expiry and the version of an acknowledged blind write, and records the acknowledgment.
     pub(super) fn check_write(&mut self, operation: &mut Operation, env: &Env) -> Verdict {
         let Some(version) = operation.version else {
             return Err(format!("a write was acknowledged but never sent\n{operation}"));
@@ -232,6 +234,7 @@ impl KeyChecker {
         }
     }
 
+    /// Checks the reply to a read-modify-write, and records the acknowledgment.
     pub(super) fn check_rmw(&mut self, operation: &mut Operation, reply: &RmwReply, env: &Env) -> Verdict {
         match (operation.action, reply) {
             (Action::Increment { delta }, RmwReply::Integer(value)) if self.kind == KeyKind::Counter => {
@@ -265,7 +268,7 @@ impl KeyChecker {
             (_, RmwReply::Replies(replies)) => {
                 let holder_count = self.replicas_needed(operation.levels.write);
                 let first_reply = replies.first().and_then(|first_reply| first_reply.as_ref().ok());
-                ensure!(first_reply.is_some(), "{replies:?}\n{operation}");
+                ensure!(first_reply.is_some(), "the command failed: {replies:?}\n{operation}");
                 self.elements.record_acknowledgment(
                     operation,
                     first_reply.unwrap_or(&CollectionReply::Nil),

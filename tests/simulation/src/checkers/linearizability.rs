@@ -7,10 +7,12 @@
 //! *pending* operation is one that has started but not completed. It may take effect at any time, and must
 //! have taken effect by the time it completes.
 //!
-//! Because blind writes and reads take no lock, two relaxations apply (`docs/consistency.md`):
+//! Because blind writes and reads take no lock, the checker allows two exceptions to linearizability
+//! (`docs/consistency.md`):
 //!
 //! - A blind write may take effect more than once while it is pending.
-//! - A read may return a write that is not yet acknowledged. That write need never take effect.
+//! - A read may return a write that is not yet acknowledged. That write is not required to take effect
+//!   afterward.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -24,7 +26,7 @@ use crate::queue::Micros;
 
 /// The search gives up if it has to explore more than this many states for one operation.
 const STATES_MAX: usize = 30_000;
-/// The number of preceding operations that are printed with a violation.
+/// The maximum number of preceding operations that are printed with a violation.
 const PRINTED_CALLS_MAX: usize = 12;
 
 /// A string value, represented by the tags (the unique numbers) of the operations that wrote it, or `None` if
@@ -48,6 +50,7 @@ struct Call {
     end: Option<(Micros, CallResult)>,
 }
 
+/// The reply to an operation.
 #[derive(Clone, Debug, PartialEq)]
 enum CallResult {
     Done,
@@ -111,6 +114,7 @@ impl LinearizabilityChecker {
     /// the search gave up (see [`STATES_MAX`]).
     pub(crate) fn check(&self) -> Result<usize, String> {
         let calls = self.calls.iter().filter(|(_, call)| !self.reads_pending_write(call));
+        // Each event is the start or the end of an operation: (time, whether it is the end, tag).
         let mut events: Vec<(Micros, bool, u64)> = Vec::new();
         for (&tag, call) in calls {
             if call.end.is_some() || !matches!(call.action, Action::Get) {
@@ -252,7 +256,7 @@ mod tests {
     const SET: Action = Action::Set { ttl_ms: None };
 
     #[test]
-    fn only_linearizable_histories_pass() {
+    fn the_checker_accepts_only_linearizable_histories() {
         let (is_set, value) = (CallResult::IsSet, |tags: &[u64]| CallResult::Value(Some(tags.to_vec())));
         let lock = |first, second| {
             history(&[
@@ -272,7 +276,7 @@ mod tests {
         };
         assert_eq!(appends(9), Ok(3));
         assert!(appends(6).is_err());
-        // A lost write is a violation, unless its outcome was unknown.
+        // It is a violation if a write is lost, unless the write's outcome was unknown.
         let lost =
             |end| history(&[(SET, 0, end), (Action::GetDelete, 5, Some((6, CallResult::Value(None))))]);
         assert!(lost(Some((1, CallResult::Done))).is_err());

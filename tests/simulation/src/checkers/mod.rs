@@ -1,8 +1,9 @@
 //! Invariant checkers for the history that clients observe. Invariants are numbered as in
 //! `docs/simulation.md`.
 //!
-//! For the checkers, an operation lasts from when its coordinator starts it until the coordinator completes
-//! it. That interval is shorter than the one that the client observes, which makes the checks stricter.
+//! For the checkers, an operation begins when its coordinator starts it, and ends when the coordinator
+//! completes it. That interval is shorter than the one that the client observes, which makes the checks
+//! stricter.
 
 pub(crate) mod convergence;
 mod elements;
@@ -55,8 +56,8 @@ pub(crate) struct Checkers {
     /// a loss is tolerated if most clocks were wrong, or if a node started with a wrong clock and reached too
     /// few peers to notice the error.
     pub(crate) superseded_writes: u64,
-    /// True until some node becomes unreachable or unresponsive. Until then no fallback is used, and the
-    /// read-modify-writes of each key are *serial*: they take effect one at a time.
+    /// Whether the run injects no faults, and no node has been unresponsive so far. While this is true, no
+    /// fallback is used, and the read-modify-writes of each key are *serial*: they take effect one at a time.
     is_serial: bool,
 }
 
@@ -77,9 +78,8 @@ pub(crate) enum DataLoss {
 enum SurvivalGuarantee {
     /// Every write that two nodes have held ever since it was acknowledged.
     OnTwoNodes,
-    /// Every write that two nodes had stored when it was acknowledged. This guarantee relies on the fault
-    /// schedule, which never makes two nodes lose rows that were written within the same second. One of the
-    /// two copies therefore always remains.
+    /// Every write that two nodes had stored when it was acknowledged. One of the two copies always remains,
+    /// because the simulation never makes two nodes lose rows that were written within the same second.
     Durable,
     /// No write is guaranteed to survive.
     Nothing,
@@ -93,7 +93,7 @@ fn guarantee_after(loss: DataLoss, fsync: FsyncPolicy) -> SurvivalGuarantee {
     }
 }
 
-/// Fails with a message unless a condition holds.
+/// Returns an error with the given message unless the condition holds.
 macro_rules! ensure {
     ($condition:expr, $($message:tt)+) => {
         if !$condition {
@@ -149,16 +149,15 @@ impl Checkers {
         &self.keys[key]
     }
 
-    /// The minimum version of a key that every read at STRICT QUORUM returns.
+    /// The lowest version of `key` that a read at STRICT QUORUM may return.
     pub(crate) fn strict_read_lower_bound(&self, key: usize) -> Version {
         let checker = &self.keys[key];
         checker.bounds.visible_to_read(checker.replicas_needed(FLUSH_LEVEL)).version
     }
 
-    /// Whether the key has had as many operations of the same kind as `action` as the simulation allows. The
-    /// limits keep the simulation fast: each row of a log key (a string to which clients keep appending)
-    /// contains everything that was appended so far, and the checkers for siblings and elements keep state
-    /// for every write.
+    /// Whether `key` has reached the simulation's limit for operations like `action`. The limits keep the
+    /// simulation fast: each row of a log key (a string to which clients keep appending) contains everything
+    /// that was appended so far, and the checkers for siblings and elements keep state for every write.
     pub(crate) fn is_full(&self, key: usize, action: Action) -> bool {
         let checker = &self.keys[key];
         match action {
@@ -181,7 +180,8 @@ impl Checkers {
         (0..keys.len()).filter(is_in_database).map(known_versions).collect()
     }
 
-    /// Records that an acknowledged flush has deleted the versions that were known when it started.
+    /// Records that a flush was acknowledged. It has deleted `known_versions`, the versions that a quorum was
+    /// known to hold when the flush started.
     pub(crate) fn record_flush(&mut self, known_versions: Vec<(usize, Version)>) {
         for (key, version) in known_versions {
             let flush_version = &mut self.keys[key].flush_version;
@@ -245,8 +245,8 @@ impl Checkers {
         }
     }
 
-    /// Checks the outcome of an operation that has ended. `wall` is the current time on the operation's
-    /// coordinator.
+    /// Checks the outcome of an operation that has ended. `wall` is the current wall-clock time on the
+    /// operation's coordinator.
     pub(crate) fn end(
         &mut self,
         operation: &mut Operation,
@@ -311,10 +311,10 @@ impl Checkers {
     /// fallbacks.
     ///
     /// A write that two nodes acknowledged must survive on some node. After the loss of a disk, this is
-    /// required only if two nodes still held the write at that time. After a power failure, the write must
-    /// survive unless the nodes use `appendfsync no`. With the other settings, a machine loses at most its
-    /// last second of writes, and the fault schedule never makes two machines lose rows that were written
-    /// within the same second.
+    /// required only if two nodes still held the write just before the loss. After a power failure, the write
+    /// must survive unless the nodes use `appendfsync no`. With the other values of `appendfsync`, a machine
+    /// loses at most its last second of writes, and the simulation never makes two machines lose rows that
+    /// were written within the same second.
     pub(crate) fn handle_data_loss(
         &mut self,
         key: usize,

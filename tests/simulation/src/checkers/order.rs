@@ -13,9 +13,9 @@ use crate::queue::{Micros, SECOND};
 /// half the allowed drift, in opposite directions. It also allows for a restart, after which a node's hybrid
 /// logical clock resumes from its persisted upper bound, and can thus be ahead of both wall clocks.
 const SEPARATION: Micros = 2 * SECOND;
-/// Replaces [`SEPARATION`] if some clocks are wrong. Two errors may then each grow by the allowed drift: how
-/// far the time that a node uses is from the true time, and how far in the future the timestamps are that
-/// nodes accept from their peers.
+/// Replaces [`SEPARATION`] if some clocks are wrong. It is longer for two reasons. The time that a node uses
+/// may then be further from the true time, and nodes may accept timestamps from their peers that are further
+/// in the future. Each of these two errors can grow by up to the allowed drift.
 const SEPARATION_WITH_WRONG_CLOCKS: Micros = 4 * SECOND;
 
 /// The end times of the writes to a key, each with the greatest version among the writes that had ended by
@@ -24,7 +24,7 @@ const SEPARATION_WITH_WRONG_CLOCKS: Micros = 4 * SECOND;
 pub(crate) struct OrderChecker(Vec<(Micros, Version)>);
 
 impl OrderChecker {
-    /// Records that a write of `version` has ended, with any outcome.
+    /// Records that a write of `version` has ended at the time `at`, with any outcome.
     pub(crate) fn record_end(&mut self, at: Micros, version: Version) {
         let greatest = self.0.last().map_or(version, |(_, greatest)| version.max(*greatest));
         self.0.push((at, greatest));

@@ -2,10 +2,11 @@
 //! hold, and derives from that what a read must observe.
 //!
 //! A write or read that succeeds at some consistency level proves that as many replicas as the level requires
-//! hold its row or a newer one (read repair completes before the reply). The replicas that a read queries,
-//! `r` out of `n`, overlap with every set of `n - r + 1` replicas. The read must therefore observe any state
-//! that at least `n - r + 1` replicas hold. This one rule covers every combination of write level and read
-//! level: QUORUM with QUORUM, ALL with ONE, and ONE with ALL. For ONE with ONE, it guarantees nothing.
+//! hold its row or a newer one. (This is true for a read because read repair completes before the reply.) If
+//! a read queries `r` of the `n` replicas, those replicas overlap with every set of `n - r + 1` replicas. The
+//! read must therefore observe any state that at least `n - r + 1` replicas hold. This one rule covers every
+//! combination of write level and read level: QUORUM with QUORUM, ALL with ONE, and ONE with ALL. For ONE
+//! with ONE, it guarantees nothing.
 
 use gyre_storage::{Record, UnixMillis, ValueView, Version, parse_integer};
 
@@ -86,7 +87,8 @@ impl QuorumBounds {
         lower_bound
     }
 
-    /// Lowers the bounds to `records`, the state of the replicas after data loss.
+    /// Lowers the bounds to what the replicas still hold after data loss. `records` contains the key's record
+    /// on each replica.
     pub(crate) fn lower_to(&mut self, records: &[Record]) {
         let replicas = self.replicas();
         for holder_count in 1..=replicas {
@@ -154,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_must_include_the_increments_whose_quorums_overlap_its_own() {
+    fn a_read_must_include_an_increment_only_if_their_quorums_overlap() {
         let mut bounds = QuorumBounds::new(3);
         bounds.add_increment(2, 5);
         bounds.add_increment(1, 3);

@@ -1,7 +1,7 @@
 //! Checks that `WAIT` would never report more replicas for a write than have actually stored the write's
 //! rows.
 //!
-//! With the outcome of a write, a coordinator returns a *receipt*, which states how many nodes have
+//! Together with the outcome of a write, a coordinator returns a *receipt*, which states how many nodes have
 //! acknowledged the write so far. The coordinator can later *refresh* the receipt with the current count.
 //! Each receipt is checked when the client gets it. It is then refreshed and checked again whenever the
 //! coordinator handles an input, such as a further acknowledgment.
@@ -36,7 +36,8 @@ struct IssuedReceipt {
     tag: Tag,
     receipt: Receipt,
     write: CoveredRows,
-    /// The amount that a planted bug (a [`Mutation`], which tests this checker) adds to the receipt's count.
+    /// The amount that a planted bug adds to the receipt's count. A planted bug ([`Mutation`]) is a
+    /// deliberate defect that tests the checkers.
     overcount: usize,
 }
 
@@ -46,8 +47,8 @@ pub(crate) struct ReceiptChecker {
     /// The nodes that have ever committed each row. A node stays in the list even if it later loses its disk,
     /// because a receipt that counted the node was correct at the time.
     holders: BTreeMap<RowId, Vec<usize>>,
-    /// For each key hash, the key's versions, each with the time at which a node first stored it, in
-    /// chronological order.
+    /// For each key hash, a chronological list of the key's versions, each with the time at which some node
+    /// first stored that version.
     first_stored: BTreeMap<u64, Vec<(Micros, Version)>>,
     /// The rows of each write that is in progress, by the tag (the unique number) of its operation.
     writes: BTreeMap<u64, CoveredRows>,
@@ -114,8 +115,8 @@ impl ReceiptChecker {
         self.check(IssuedReceipt { tag, receipt, write, overcount });
     }
 
-    /// Rechecks the pending receipts of `worker` at `node`, after its coordinator `core` has handled an
-    /// input.
+    /// Refreshes and rechecks the pending receipts of `worker` on `node`, after the worker's coordinator
+    /// `core` has handled an input.
     pub(crate) fn refresh(&mut self, node: NodeId, worker: usize, core: &Coordinator) {
         for issued in self.pending.remove(&(node, worker)).unwrap_or_default() {
             self.check(IssuedReceipt {
@@ -126,8 +127,9 @@ impl ReceiptChecker {
         }
     }
 
-    /// How many nodes have stored `write`. For a list of rows, this is the count of the least replicated row.
-    /// If the write may be any one of several rows, it is the count of the most replicated one.
+    /// How many nodes have stored `covered_rows`. If the receipt covers all rows of a list, the least
+    /// replicated row determines the result. If it covers any one of several rows, the most replicated row
+    /// does.
     fn stored_count(&self, write: &CoveredRows) -> usize {
         let holders = |row: RowId| self.holders.get(&row).map_or(0, Vec::len);
         let stored_count = match write {
@@ -143,6 +145,7 @@ impl ReceiptChecker {
         stored_count.unwrap_or(0)
     }
 
+    /// Checks the count of a receipt. If the count can still rise, keeps the receipt for later checks.
     fn check(&mut self, issued: IssuedReceipt) {
         let stored_count = self.stored_count(&issued.write);
         let count = usize::from(issued.receipt.acked) + issued.overcount;

@@ -1,6 +1,6 @@
 //! Checks read-modify-writes (RMWs). No RMW may ever execute twice. The RMWs of a key must also be *serial*,
-//! that is, take effect one at a time. With strict quorums, this is required until a replica loses rows. With
-//! sloppy quorums, it is required only until the first fault.
+//! that is, take effect one at a time. With strict quorums, serial execution is required until a replica
+//! loses rows. With sloppy quorums, it is required only until the first fault.
 
 use std::collections::BTreeMap;
 
@@ -37,13 +37,14 @@ impl LogChecker {
         Ok(())
     }
 
-    /// Records an APPEND that was acknowledged while RMWs are serial.
+    /// Records an APPEND that was acknowledged while RMWs are required to be serial.
     pub(crate) fn appended(&mut self, operation: &Operation) {
         self.appended.insert(operation.tag.0, operation.ended_at.unwrap_or_default());
     }
 
-    /// Checks that a read returns every APPEND that was acknowledged before the read started. This is
-    /// required while RMWs are serial, if the read's quorum overlaps the quorums of the writes.
+    /// Checks that a read returns every APPEND that was acknowledged before the read started. The check
+    /// applies only while RMWs are required to be serial, and only if the read's quorum overlaps the quorums
+    /// of the writes.
     pub(crate) fn check_complete(&self, record: &Record, operation: &Operation) -> Verdict {
         let levels = operation.levels;
         if levels.read == gyre_cluster::level::Consistency::One {
@@ -91,11 +92,13 @@ impl SequenceChecker {
 /// The checker state of a lock: a key that is set only if absent, and deleted by the client that set it.
 #[derive(Default)]
 pub(crate) struct LockChecker {
+    /// The tag of the SET NX that acquired the lock, or `None` while the lock is free.
     holder: Option<Tag>,
 }
 
 impl LockChecker {
-    /// Checks a SET NX that was acknowledged while RMWs are serial: no other client may hold the lock.
+    /// Checks a SET NX that was acknowledged while RMWs are required to be serial: no other client may hold
+    /// the lock.
     pub(crate) fn check_acquisition(&mut self, operation: &Operation) -> Verdict {
         debug_assert_eq!(
             operation.status,

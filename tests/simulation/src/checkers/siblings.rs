@@ -2,9 +2,10 @@
 //! that no other write has superseded. No such value may be missing (a *lost* sibling), and no superseded
 //! value may appear (a *false* sibling).
 //!
-//! The check uses only client observations: the values that each read returned. A write that uses the context
-//! from a read supersedes exactly those values. The checker inspects versions, version vectors and *dots*
-//! (the unique IDs of siblings) only to determine what survives after a machine has lost rows.
+//! The check uses only what clients observe: the values that each read returned. A write that uses the
+//! context from a read supersedes exactly the values that this read returned. The checker inspects versions,
+//! version vectors and *dots* (the unique IDs of siblings) only to determine what survives after a machine
+//! has lost rows.
 //!
 //! - *No lost siblings*: if a read must observe a write, the read returns the written value, unless a client
 //!   has requested another write whose context covers that value.
@@ -30,29 +31,32 @@ const WRITES_MAX: usize = 400;
 /// The writes that a read must observe.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SiblingLowerBound {
-    /// Writes and deletions, each identified by its *tag*, the unique number of the operation.
+    /// The writes and deletions that the read must reflect, each identified by its *tag*, the unique number
+    /// of the operation.
     known: BTreeSet<u64>,
-    /// Writes that have been superseded.
+    /// Writes that have been superseded, and that the read therefore must not return.
     superseded: BTreeSet<u64>,
 }
 
 /// The checker state of one key.
 pub(crate) struct SiblingChecker {
-    /// Every requested write, with its expiry if it has one.
+    /// The tag of every requested write, with the write's expiry time if it has one.
     requested: BTreeMap<u64, Option<u64>>,
     /// The writes that each read returned.
     returned: BTreeMap<u64, BTreeSet<u64>>,
     /// The writes that each write or deletion superseded, directly or transitively.
     causal_past: BTreeMap<u64, BTreeSet<u64>>,
-    /// Writes that are superseded if some requested write or deletion takes effect.
+    /// Writes that the context of some requested write or deletion covers. They are superseded if that
+    /// operation takes effect.
     possibly_superseded: BTreeSet<u64>,
-    /// Index `h - 1` holds the operations that at least `h` replicas have applied.
+    /// The entry at index `h - 1` holds the operations that at least `h` replicas have applied.
     by_holder_count: Vec<SiblingLowerBound>,
     /// Operations acknowledged at any level. The final state must reflect them.
     acknowledged: BTreeSet<u64>,
     /// Operations that were stored on at least two nodes at the time of their acknowledgment.
     durable: BTreeSet<u64>,
-    /// The operations of `durable` that at least two nodes still hold, despite any data loss since then.
+    /// The operations of `acked_on_two_nodes` that at least two nodes still hold, despite any data loss since
+    /// then.
     on_two_nodes: BTreeSet<u64>,
     /// Whether a write has exceeded the limit on the number of siblings, so that some siblings were merged.
     /// Such a merge may lose values.
@@ -74,7 +78,7 @@ impl SiblingChecker {
         }
     }
 
-    /// Whether the key has reached its limit of writes.
+    /// Whether the key has had [`WRITES_MAX`] writes and deletions, so that clients must request no more.
     pub(crate) fn is_full(&self) -> bool {
         self.causal_past.len() >= WRITES_MAX
     }
@@ -238,12 +242,13 @@ impl SiblingChecker {
         Ok(returned)
     }
 
-    /// Whether a read may omit `write` even if nothing has superseded it: either its value has an expiry, or
-    /// it is a deletion and has no value.
+    /// Whether a read may omit `write` even if nothing has superseded it. That is the case if the written
+    /// value has an expiry, or if `write` is a deletion and so has no value.
     fn may_be_absent(&self, write: &u64) -> bool {
         self.requested.get(write).is_none_or(Option::is_some)
     }
 
+    /// Checks the writes that a read has returned for lost siblings and false siblings.
     fn check(&self, returned: &BTreeSet<u64>, lower_bound: &SiblingLowerBound) -> Verdict {
         for write in lower_bound.known.iter().filter(|write| !returned.contains(write)) {
             // A deletion has no value that a read could return. A value with an expiry may be missing too,

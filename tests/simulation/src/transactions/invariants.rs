@@ -4,19 +4,19 @@
 //! both accounts. It also moves *jobs* from one list to the next, and draws numbers from a counter, the
 //! *sequence*. A *plain* read or write is a single command outside a transaction.
 //!
-//! - **Atomic**: a transfer is in the ledgers of both its accounts, or in neither. An account's balance
+//! - **Atomicity**: a transfer is in the ledgers of both its accounts, or in neither. An account's balance
 //!   equals the sum of the transfers in its ledger and of its deposits. Each job is on exactly one list, and
 //!   is taken from any given list at most once.
-//! - **Durable**: once a transaction is acknowledged, every later operation observes it. No operation
+//! - **Durability**: once a transaction is acknowledged, every later operation observes it. No operation
 //!   observes a rejected transaction.
-//! - **Never partially visible**: once a plain read has returned a transfer in one ledger, every later
+//! - **Atomic visibility**: once a plain read has returned a transfer in one ledger, every later
 //!   operation observes it in both.
-//! - **Unique**: no sequence number is issued twice, by `INCR` or by a transaction. No increment is lost, and
-//!   the sequence never decreases.
-//! - **Serial**: if a transaction reads and then writes a *register* (here, a string key that all clients
-//!   write), no other acknowledged write has a version between the one that the transaction read and the one
-//!   that it wrote. (This is checked only for strings, because counters and sets merge concurrent writes
-//!   without loss.)
+//! - **Uniqueness**: no sequence number is issued twice, by `INCR` or by a transaction. No increment is lost,
+//!   and the sequence never decreases.
+//! - **Serializability**: if a transaction reads and then writes a *register* (here, a string key that all
+//!   clients write), no other acknowledged write has a version between the one that the transaction read and
+//!   the one that it wrote. (This is checked only for strings, because counters and sets merge concurrent
+//!   writes without loss.)
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,6 +42,7 @@ pub(super) enum TransactionStatus {
 struct HistoryEntry {
     program: Program,
     started_at: Micros,
+    /// When and how the transaction or command ended, or `None` while it is in progress.
     ended: Option<(Micros, TransactionStatus)>,
     /// When a plain read first returned the entry's writes, or when they were first found on a replica, where
     /// a read at ONE could have returned them.
@@ -49,8 +50,8 @@ struct HistoryEntry {
 }
 
 impl HistoryEntry {
-    /// Returns `Some(true)` if a read that started at `since` must observe the entry's writes, `Some(false)`
-    /// if it must not observe them, and `None` if both results are valid.
+    /// Returns `Some(true)` if a read that began at `read_start` must observe the entry's writes,
+    /// `Some(false)` if it must not observe them, and `None` if both results are valid.
     fn must_be_seen(&self, since: Micros) -> Option<bool> {
         match self.ended {
             Some((at, TransactionStatus::Done(_))) if at < since => Some(true),
@@ -104,8 +105,8 @@ impl TransactionChecker {
         self.entries.insert(id, HistoryEntry { program, started_at: now, ended: None, visible_at: None });
     }
 
-    /// Records that the transaction or command `id` ended with `status` at `now`, and checks what it has
-    /// `observed`. `since` is when its last attempt to commit started. The observations are checked only if
+    /// Records that the transaction or command `id` ended with `status` at `now`, and checks the values that
+    /// it read (`observed`). `start` is when its last attempt to commit began. The values are checked only if
     /// `is_serializable` is set, which means that this run must guarantee serializability.
     pub(super) fn end(
         &mut self,
@@ -141,7 +142,7 @@ impl TransactionChecker {
         self.check_snapshot(observed, (since, now))
     }
 
-    /// Checks the `ledger` of `account` that a plain read returned. The read ran from `since` to `now`.
+    /// Checks the `ledger` of `account` that a plain read returned. The read ran from `start` to `now`.
     pub(super) fn check_ledger_read(
         &mut self,
         account: usize,
@@ -154,7 +155,8 @@ impl TransactionChecker {
             let is_returned = returned.contains(id);
             ensure!(
                 entry.must_be_seen(since).is_none_or(|expected| expected == is_returned),
-                "transfer {id} has the wrong visibility in ledger {account} (seen: {is_returned}): {entry:?}"
+                "ledger {account} wrongly includes or omits transfer {id} (included: {is_returned}): \
+                 {entry:?}"
             );
             if is_returned {
                 entry.visible_at.get_or_insert(now);
@@ -176,7 +178,7 @@ impl TransactionChecker {
         self.entries.get_mut(&id).expect("the transfer has begun").visible_at.get_or_insert(now - 1);
     }
 
-    /// Checks the sequence value that `program` read or issued between `since` and `now`.
+    /// Checks the sequence value that `program` read or issued between `start` and `now`.
     fn check_sequence_value(
         &mut self,
         program: Program,
@@ -194,9 +196,9 @@ impl TransactionChecker {
             (min..=max).contains(&(number as usize)),
             "the sequence is {number}, but between {min} and {max} increments have taken effect"
         );
-        // If the outcome of an `INCR` is unknown, a read may observe it although a later command does not
-        // (`docs/consistency.md`). In that case, compare `number` only with the values that increments
-        // issued, and ignore the values that reads returned.
+        // If the outcome of an `INCR` is unknown, a read may observe that increment although a later command
+        // does not (`docs/consistency.md`). In that case, compare `number` only with the values that
+        // increments issued, and ignore the values that reads returned.
         let is_outcome_unknown = |entry: &HistoryEntry| {
             entry.program == Program::Increment
                 && matches!(entry.ended, Some((_, TransactionStatus::OutcomeUnknown)))
@@ -221,8 +223,8 @@ impl TransactionChecker {
         self.check_sequence_value(Program::ReadSequence, number, (now, now))
     }
 
-    /// Checks the accounts and job lists that a transaction has `observed`. They must show the state at a
-    /// single instant within `time`, which is a pair of a start time and an end time.
+    /// Checks the accounts and job lists that a transaction read (`observed`). They must show the state at a
+    /// single instant within `period`, which is a pair of a start time and an end time.
     pub(super) fn check_snapshot(&self, observed: &Observations, time: (Micros, Micros)) -> Verdict {
         if !observed.accounts.is_empty() {
             self.check_accounts(observed, time)?;
@@ -243,11 +245,11 @@ impl TransactionChecker {
                         (entry.must_be_seen(since), [ledger_contains(from, id), ledger_contains(to, id)]);
                     ensure!(
                         is_present[0] == is_present[1],
-                        "transfer {id} is partially visible: {is_present:?} {entry:?}"
+                        "transfer {id} is in only one of its two ledgers ({is_present:?}): {entry:?}"
                     );
                     ensure!(
                         expected.is_none_or(|expected| expected == is_present[0]),
-                        "transfer {id} has the wrong visibility: {is_present:?} {entry:?}"
+                        "the ledgers wrongly include or omit transfer {id} ({is_present:?}): {entry:?}"
                     );
                     for (account, delta) in [(from, -amount), (to, amount)] {
                         let delta = if is_present[0] { delta } else { 0 };
@@ -283,7 +285,11 @@ impl TransactionChecker {
         for (id, entry) in self.entries.iter().filter(|(_, entry)| entry.program == Program::PushJob) {
             let expected = entry.must_be_seen(since);
             let is_wrong = expected.is_some_and(|expected| expected != all.contains(id));
-            ensure!(!is_wrong, "job {id} has the wrong visibility (seen: {}): {entry:?}", all.contains(id));
+            ensure!(
+                !is_wrong,
+                "the lists wrongly include or omit job {id} (included: {}): {entry:?}",
+                all.contains(id)
+            );
         }
         Ok(())
     }

@@ -36,7 +36,7 @@ const JOBS_MAX: usize = 150;
 pub(super) enum Program {
     /// Transfers money from one account to another, and adds the transfer's ID to the ledgers of both.
     Transfer { from: usize, to: usize, amount: i64 },
-    /// Reads all accounts and ledgers.
+    /// Reads the balances and ledgers of all accounts.
     Audit,
     /// Moves a job from one list to the next.
     MoveJob { from: usize },
@@ -46,7 +46,7 @@ pub(super) enum Program {
     WriteAllRegisters,
     /// Reads an account's ledger, outside a transaction.
     ReadLedger { account: usize },
-    /// `INCRBY` of an account, outside a transaction.
+    /// `INCRBY` of an account's balance, outside a transaction.
     Deposit { account: usize, amount: i64 },
     /// `INCR` of the sequence, outside a transaction.
     Increment,
@@ -60,7 +60,8 @@ pub(super) enum Program {
     SetRegister { register: usize },
 }
 
-/// The inputs of a [`Program`]: a [`WriteSetEnv`] whose writer ID depends on the key, as in the server.
+/// The inputs that a [`Program`] receives from its node. The fields are those of [`WriteSetEnv`], except that
+/// `writer_id` is a function of the key, as in the server.
 pub(super) struct ProgramEnv<'a> {
     pub(super) now: UnixMillis,
     pub(super) actor: u64,
@@ -249,8 +250,8 @@ fn command(
     }
 }
 
-/// The transaction ID in each element of an array or set reply. Each element is a string that [`value`] has
-/// created.
+/// The transaction ID in each element of an array or set reply. Each element is a string that
+/// [`value_with_id`] has created.
 fn ids_in_reply(reply: Option<CollectionReply>) -> Vec<u64> {
     let (Some(CollectionReply::Array(members)) | Some(CollectionReply::Set(members))) = reply else {
         return Vec::new();

@@ -19,36 +19,37 @@ use crate::outcome::Outcome;
 use crate::time::MonoMicros;
 use crate::transaction::paxos::{Decision, PaxosRequest};
 
-/// How long after the decision the coordinator still waits for a participant to prepare. A slower participant
-/// may be waiting for a lock, and the prepare request that is pending there may block later transactions that
-/// this node coordinates. The coordinator therefore cancels that request and sends the participant the rows
+/// How long after the decision the coordinator still waits for a participant to prepare. A participant that
+/// takes longer may be waiting for a lock, and its pending prepare request may block later transactions of
+/// the same coordinator. The coordinator therefore cancels that request and sends the participant the rows
 /// instead.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The unanswered requests that ask one node to store rows.
 ///
-/// Each request has its own tag, called `round` in the code. The tag is a number that is embedded in the
-/// request ID, so that a reply can be matched to its request.
+/// Each request has its own *round number*, which is embedded in the request ID, so that a reply can be
+/// matched to its request.
 #[derive(Debug, Default)]
 pub(super) struct RowRequests {
-    /// The number of outstanding requests with each tag. It exceeds one only if the tags have wrapped around.
+    /// The number of outstanding requests for each round number. A count exceeds one only if the round
+    /// numbers have wrapped around.
     outstanding: BTreeMap<u8, usize>,
-    /// The tag of the latest request.
+    /// The round number of the latest request.
     round: u8,
     /// Whether the node has failed to store a row.
     has_failed: bool,
 }
 
 impl RowRequests {
-    /// Registers a request, and returns its tag. A tag is a single byte, so the tags wrap around after about
-    /// 250 requests.
+    /// Registers a request, and returns its round number. A round number is a single byte, so the numbers
+    /// wrap around after about 250 requests.
     fn add(&mut self) -> u8 {
         self.round = self.round.wrapping_add(1).max(SENDING_ROWS);
         *self.outstanding.entry(self.round).or_default() += 1;
         self.round
     }
 
-    /// Registers a reply. Returns whether a request with the tag `round` was outstanding.
+    /// Registers a reply. Returns whether a request with the number `round` was outstanding.
     fn remove(&mut self, round: u8) -> bool {
         let Some(count) = self.outstanding.get_mut(&round) else { return false };
         *count -= 1;
@@ -132,8 +133,9 @@ impl CommitOp {
         }
     }
 
-    /// Sends `node` the transaction's rows for some of the keys that `node` stores: if `is_participant` is
-    /// set, for the keys that it was asked to prepare, and otherwise for the remaining keys.
+    /// Sends `node` the transaction's rows for some of the keys that `node` stores. If `is_participant` is
+    /// set, these are the keys that `node` was asked to prepare. Otherwise they are the keys that it was not
+    /// asked to prepare.
     fn send_rows(&mut self, cx: &mut Context<'_>, node: NodeId, is_participant: bool) {
         let requests = self.row_requests.entry(node).or_default();
         for (part, progress) in
@@ -189,9 +191,9 @@ impl CommitOp {
         self.advance(cx)
     }
 
-    /// Resends the decision to participants that were too busy to store it. Also cancels the prepare requests
-    /// that are still unanswered after [`STRAGGLER_TIMEOUT`], and sends the rows to those participants
-    /// instead.
+    /// Resends the decision to participants that could not store it because they were still persisting the
+    /// result of another Paxos request. Also cancels the prepare requests that are still unanswered after
+    /// [`STRAGGLER_TIMEOUT`], and sends the rows to those participants instead.
     pub(super) fn handle_stragglers(&mut self, cx: &mut Context<'_>, decided_at: MonoMicros) {
         let is_late = cx.now.mono >= decided_at.max(self.allowed_until) + STRAGGLER_TIMEOUT;
         for (node, participant) in self.participants.clone() {
@@ -210,6 +212,8 @@ impl CommitOp {
         }
     }
 
+    /// Reports the outcome once this node has applied its own rows and every written key has reached the
+    /// write level. After that, ends the operation once all other nodes have replied.
     pub(super) fn advance_applying(&mut self, cx: &mut Context<'_>) -> Action {
         let local = cx.env.config.node;
         let is_awaited = |participant: &Participant| {

@@ -63,10 +63,10 @@ impl CommitOp {
         self.advance(cx)
     }
 
-    /// Whether the transaction, having read its keys from a single replica, may have missed rows that a read
-    /// at the client's read level would return, without validation detecting this. That can happen in three
-    /// cases: the read level is ALL; the read level is QUORUM and some key is not validated; or a replica of
-    /// some key is still waiting for hinted handoff.
+    /// Whether the transaction may have missed rows because it has read its keys from a single replica,
+    /// rather than at the client's read level. Validation normally detects missed rows, but cannot be relied
+    /// on in three cases: the read level is ALL; the read level is QUORUM and some key is not validated; or a
+    /// replica of some key is still waiting for hinted handoff.
     fn may_have_missed_rows(&self, cx: &Context<'_>) -> bool {
         let read = self.levels.read;
         self.parts.iter().zip(&self.key_progress).any(|(part, progress)| {
@@ -84,8 +84,8 @@ impl CommitOp {
         parts.filter(move |(_, progress)| progress.participant_index(node).is_some()).map(|(part, _)| part)
     }
 
-    /// Chooses the nodes that take part in the commit, or returns `None` if no written key has to be
-    /// prepared.
+    /// Chooses the nodes that take part in the commit. Returns `None` if none of the keys that the
+    /// transaction writes has to be prepared.
     ///
     /// The acceptors are the replicas of one key. If possible, it is a key that this node stores. This node
     /// is then an acceptor itself, and its own vote saves a round trip.
@@ -186,6 +186,8 @@ impl CommitOp {
         }
     }
 
+    /// Calls `visit` for each key that `node` stores, with the key's progress and the index of `node` among
+    /// the key's replicas.
     pub(super) fn for_each_key_of(&mut self, node: NodeId, mut visit: impl FnMut(&mut KeyProgress, usize)) {
         for progress in &mut self.key_progress {
             if let Some(index) = progress.replicas.index_of(node) {
@@ -219,7 +221,11 @@ impl CommitOp {
         }
     }
 
+    /// Ends the prepare phase once a majority of each key's replicas has prepared, or once that has become
+    /// impossible.
     pub(super) fn advance_preparing(&mut self, cx: &mut Context<'_>) -> Action {
+        // Fail instead of retrying if so many of a key's replicas are blocked by a transaction in doubt that
+        // the remaining ones are not a majority.
         if self.key_progress.iter().any(|progress| {
             !progress.prepared.without_replies().is_met_with(progress.participants & !progress.in_doubt)
                 && progress.in_doubt != 0
@@ -239,9 +245,9 @@ impl CommitOp {
         }
         let Some(members) = &self.members else { return self.begin_apply(cx) };
         if cx.now.mono > self.allowed_until + cx.env.config.timeout {
-            // The deadline has passed without its timer firing, so this process must have been paused. In the
-            // meantime, another node may have aborted the transaction and deleted the Paxos records without
-            // waiting for this node. Proposing *commit* now could contradict that abort.
+            // The deadline has passed although its timer has not fired, so this process must have been
+            // paused. In the meantime, another node may have aborted the transaction and deleted the Paxos
+            // records without waiting for this node. Proposing *commit* now could contradict that abort.
             return self.retry_with_fresh_reads(cx);
         }
         let local = cx.env.config.node;
@@ -324,9 +330,9 @@ impl CommitOp {
         let Phase::Proposing(proposer) = &mut self.phase else {
             unreachable!("only called in the proposing phase")
         };
-        // A decision that this node has stored and acknowledged takes precedence over the votes. Once the
-        // decision has been acknowledged, the other nodes may delete their Paxos records, and from then on
-        // they reply as if the transaction had never received a vote.
+        // A decision that this node has stored, and has acknowledged to a recovering node, takes precedence
+        // over the votes. Once the decision has been acknowledged, the other nodes may delete their Paxos
+        // records, and from then on they reply as if the transaction had never received a vote.
         match self
             .learned_decision
             .get()
