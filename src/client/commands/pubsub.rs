@@ -38,9 +38,9 @@ pub async fn unsubscribe(cx: &CommandContext, args: &Arguments, kind: Subscripti
     update_subscriptions(cx, kind, false, &all.iter().map(|name| &**name).collect::<Vec<_>>()).await
 }
 
-/// Subscribes the client to `names`, or unsubscribes it, and waits for a confirmation from every node that
-/// must know of the change in order to route messages. Returns one reply per name, or a single reply if
-/// `names` is empty.
+/// Subscribes the client to `names`, or unsubscribes it, and then waits until the change has been confirmed
+/// by every node that needs it for routing messages. Returns one reply per name, or a single reply if `names`
+/// is empty.
 async fn update_subscriptions(
     cx: &CommandContext,
     kind: SubscriptionKind,
