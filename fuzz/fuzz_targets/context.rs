@@ -23,8 +23,8 @@ fuzz_target!(|input: &[u8]| {
     if let Ok(context) = CausalContext::from_token(input, CLUSTER_ID, key_ref) {
         assert_eq!(context.token(CLUSTER_ID, key_ref).as_bytes(), input);
     }
-    // Split the input into byte strings. The first byte of each selects a write, and the rest is the context
-    // of that write.
+    // Each part of the input describes one write. Its first byte selects the kind of write, and the remaining
+    // bytes are the causal context of that write.
     for (command, context) in parts(input).filter_map(<[u8]>::split_first) {
         // Decode the context directly, as if a client had sent it in a token with a valid checksum.
         let Ok(forged) = CausalContext::decode(context) else { continue };

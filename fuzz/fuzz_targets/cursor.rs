@@ -1,5 +1,5 @@
 //! Fuzzes the cursor and options of `SCAN`, `HSCAN`, `SSCAN` and `ZSCAN`. A scan of a collection must return
-//! either a greater cursor than it was given, or 0, which ends the scan.
+//! either a cursor greater than the one that it was given, or 0, which ends the scan.
 #![no_main]
 
 use std::hint::black_box;

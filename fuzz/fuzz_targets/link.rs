@@ -1,6 +1,6 @@
-//! Fuzzes the bytes that a node receives on a link to a peer. Fuzzed bytes must never pass the authentication
-//! in the handshake. The bytes must also decode to the same messages, no matter how they are split into
-//! reads.
+//! Fuzzes the bytes that a node receives on a link to a peer. When the bytes are treated as a handshake, they
+//! must never pass authentication. When they are treated as frames, they must decode to the same messages, no
+//! matter how they are split into socket reads. The first byte of the input sets the size of each read.
 #![no_main]
 
 use gyre_cluster::frame::{FrameError, FrameLimits, Reassembler};
@@ -14,9 +14,9 @@ fn assert_never_authenticates<'p>(mut handshake: Handshake, chunks: impl Iterato
         buffer.extend_from_slice(chunk);
         match handshake.receive(&buffer, &|_| 0, &mut Vec::new()) {
             Ok(progress) => {
-                assert_eq!(progress.peer, None, "the handshake must not authenticate");
+                assert_eq!(progress.peer, None, "fuzzed input must not pass authentication");
                 buffer.drain(..progress.consumed);
-                assert!(buffer.len() < HANDSHAKE_BYTES_MAX, "the buffered handshake bytes must be limited");
+                assert!(buffer.len() < HANDSHAKE_BYTES_MAX, "the handshake buffer must stay bounded");
             }
             Err(error) => {
                 return assert!(
@@ -60,9 +60,9 @@ fuzz_target!(|input: &[u8]| {
         uptime_ms: 1,
         versions: (1, 1),
     };
-    // Derive the secret from the input. With a constant secret, the bytes by which a peer proves that it
-    // knows the secret could be constant too. The fuzzer sees the operands of the comparisons that the code
-    // makes, so it would learn those bytes and pass the authentication.
+    // Derive the secret from the input. With a constant secret and nonce, the correct response to the
+    // handshake's challenge could be constant too. The fuzzer sees the operands of every comparison in the
+    // code, so it would learn that response and pass authentication.
     let secret = ClusterSecret([b"secret", input].concat());
     assert_never_authenticates(Handshake::accept(&identity, 2, &secret, [1; 32]), chunks());
     assert_never_authenticates(Handshake::dial(&identity, 1, &secret, [1; 32], &mut Vec::new()), chunks());

@@ -1,5 +1,5 @@
-//! Fuzzes peer messages and their nested payloads. If a message decodes, then encoding it must give bytes
-//! that decode again. The result of merging two decoded topologies must also encode to bytes that decode.
+//! Fuzzes peer messages and their nested payloads. Every message that can be decoded is encoded again, and
+//! the new bytes must be decodable too. The same check applies to the result of merging two topologies.
 #![no_main]
 
 use gyre_cluster::bootstrap::BootstrapMessage;

@@ -1,5 +1,5 @@
 //! Fuzzes the RESP parser. It must never panic, and must give the same result no matter how the input is
-//! split into reads.
+//! split into socket reads.
 #![no_main]
 
 use gyre_protocol::{Limits, Parsed, Parser, ProtocolError};

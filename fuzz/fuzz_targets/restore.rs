@@ -1,8 +1,8 @@
 //! Fuzzes the readers of RDB and append-only files, and the decoding of `RESTORE` payloads.
 //!
-//! The whole input is read as a file of each kind. Then `gyre_fuzz::parts` splits the input at a separator. A
-//! valid checksum is appended to the first part, and the result is restored as a `RESTORE` payload. Each
-//! further part is run as a command on the restored key.
+//! The whole input is read first as an RDB file, and then as an append-only file. Next, the input is split
+//! into parts at a separator. A valid checksum is appended to the first part, and the result is used as a
+//! `RESTORE` payload. Each further part is run as a command on the restored key.
 #![no_main]
 
 use std::hint::black_box;

@@ -27,7 +27,7 @@ impl Key {
     /// Applies `rmw` as the key's primary would. Returns `None` if `rmw` fails, or if it is skipped because
     /// it could use too much memory.
     pub fn apply_rmw(&mut self, rmw: &Rmw<'_>) -> Option<RmwReply> {
-        // `SETRANGE`, `SETBIT` and `BITFIELD` can extend a string to a huge length. For a plain string that
+        // `SETRANGE`, `SETBIT` and `BITFIELD` can extend a string to a huge length. For a plain string, this
         // is cheap, because only the *chunks* (4 KiB pieces) that changed are written. But if the key holds a
         // counter or siblings, its value is rewritten in full. Skip the command in that case, because it
         // would allocate the whole string.
@@ -51,15 +51,15 @@ impl Key {
         Some(effect.reply)
     }
 
-    /// Runs a collection command.
+    /// Runs the collection command `name`, such as `HSET`, on the key.
     pub fn run(&mut self, name: &[u8], args: &[&[u8]]) -> Option<RmwReply> {
         let mut commands = Vec::new();
         put_command(&mut commands, name, args.iter().copied());
         self.apply_rmw(&Rmw::Collection { commands: &commands })
     }
 
-    /// Reads the record in the ways in which client commands, replication and tombstone GC read it, to check
-    /// that none of them panics.
+    /// Calls the methods that client commands, replication and tombstone GC use to read a record, to check
+    /// that none of these methods panics.
     pub fn read(&self) {
         let record = &self.0;
         let newest = record.newest_version();
@@ -85,9 +85,10 @@ impl Key {
         }
     }
 
-    /// Whether the key holds a string that is longer than [`STRING_BYTES_MAX`]. A modified long string is
-    /// stored in numbered chunks, so this looks for a chunk beyond the limit. `ElementId::REWRITTEN` is
-    /// excluded, because it is not the ID of a chunk, but of a marker that sorts after all chunks.
+    /// Whether the key holds a string that is longer than [`STRING_BYTES_MAX`]. A long string that was
+    /// modified in place is stored in numbered chunks, so this function looks for a chunk beyond the limit.
+    /// The search stops before `ElementId::REWRITTEN`, which is not the ID of a chunk, but of a marker that
+    /// sorts after all chunks.
     fn is_too_long(&self) -> bool {
         let ids_over_limit = ElementId::chunk(STRING_BYTES_MAX / CHUNK_BYTES)..ElementId::REWRITTEN;
         self.0.elements().is_some_and(|elements| {

@@ -1,7 +1,9 @@
-//! Runs generated Lua programs. Fails on a crash, a panic, a failed assertion inside Lua, too much CPU time
-//! in one step, memory above the budget, a script that does not stop, or an interpreter that is left
-//! corrupted. A *step* is one call of `ScriptExecution::resume`: the script runs until it pauses, calls a
-//! command or ends.
+//! Fuzzes the script sandbox with generated Lua programs.
+//!
+//! The target fails on a crash, a panic, or a failed assertion in the Lua interpreter's C code. It also fails
+//! if a script takes too much CPU time in one step, exceeds the memory budget, keeps running after it was
+//! told to stop, or corrupts the interpreter. A *step* is one call of `ScriptExecution::resume`: the script
+//! runs until it calls a command, ends, or *pauses* (the sandbox suspends it so that other work can run).
 //!
 //! With `GYRE_FUZZ_PRINT=1`, prints each program and its result.
 #![no_main]
@@ -37,7 +39,7 @@ const STEP_TIME_MAX: Duration = Duration::from_millis(250);
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let Some((mode, input)) = input.split_first() else { return };
     // The lowest two bits of `mode` select how the program is generated. The next three bits select whether
-    // the program runs as a function, as a library or as a script.
+    // the program runs as with `FCALL`, `FUNCTION LOAD` or `EVAL`.
     let text = if mode & 3 == 0 { program::from_tokens(input) } else { program::from_grammar(input) };
     let code = match mode >> 2 & 7 {
         0 => ScriptCode::Function {
@@ -55,7 +57,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let before = USED_BYTES.load(Relaxed);
     PEAK_BYTES.store(before, Relaxed);
     let budget = MemoryBudget::new(BUDGET_BYTES);
-    let interpreter = Interpreter::new("7.4.0", &budget).expect("Lua must start");
+    let interpreter = Interpreter::new("7.4.0", &budget).expect("the interpreter must start");
     let call =
         ScriptCall { keys: vec![b"key".to_vec()], arguments: vec![input.to_vec()], ..ScriptCall::new(code) };
     let ScriptOutput { interpreter, result, .. } = run_to_completion(interpreter, call);
@@ -66,7 +68,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
         println!("=> {:.200}", format!("{result:?}"));
     }
 
-    // Check that the program has not corrupted the interpreter: a further script must give the usual result.
+    // Check that the program has not corrupted the interpreter: the next script must give the right result.
     if let Some(interpreter) = interpreter {
         let next = ScriptCall::new(ScriptCode::Script(ScriptSource::new(
             *b"return cjson.encode({#KEYS, ('a'):rep(2), #_G, #string})",
@@ -75,7 +77,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     }
 });
 
-/// The source of a function library whose code is `text` between `before` and `after`.
+/// The source of a function library whose code is the concatenation of `before`, `text` and `after`.
 fn library(before: &[u8], text: &[u8], after: &[u8]) -> ScriptSource {
     ScriptSource::new([b"#!lua name=lib\n", before, b" ", text, b"\n", after].concat())
 }
@@ -99,15 +101,15 @@ fn run_to_completion(interpreter: Interpreter, call: ScriptCall) -> ScriptOutput
             }
             ScriptStep::Pause => {
                 pauses += 1;
-                assert!(pauses <= PAUSES_MAX + PAUSES_AFTER_STOP_MAX, "the script does not stop");
+                assert!(pauses <= PAUSES_MAX + PAUSES_AFTER_STOP_MAX, "a stopped script kept running");
                 ScriptInput::Continue
             }
         };
     }
 }
 
-/// Makes up a reply to a command from its arguments, `args`. The reply's type varies with the number of
-/// arguments and with `calls`, the number of commands that the script has called so far.
+/// Builds a fake reply to a command from the command's arguments. The reply's type varies with the number of
+/// arguments and with the number of commands that the script has called so far.
 fn reply(args: Vec<Vec<u8>>, calls: usize) -> Reply {
     let kind = args.len() + calls;
     let mut items = args.into_iter().map(Reply::Bulk);
@@ -144,8 +146,8 @@ static ALLOCATOR: CountingAllocator = CountingAllocator;
 /// time.
 const POISONED_BYTES_MAX: usize = 4096;
 
-/// Updates [`USED_BYTES`] and [`PEAK_BYTES`] after `added` bytes were allocated and `removed` bytes were
-/// freed.
+/// Updates [`USED_BYTES`] and [`PEAK_BYTES`] with the number of bytes that one allocator call allocates and
+/// frees.
 fn count(added: usize, removed: usize) {
     let delta = added.wrapping_sub(removed);
     PEAK_BYTES.fetch_max(USED_BYTES.fetch_add(delta, Relaxed).wrapping_add(delta), Relaxed);

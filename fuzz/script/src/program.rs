@@ -3,8 +3,8 @@
 //! compile.
 
 /// Templates for calls to the functions of Lua's and Redis's libraries. Here and in the lists below, a `$`
-/// followed by a capital letter is a placeholder (a nonterminal of the grammar). [`Generator::nonterminal`]
-/// shows what each letter stands for.
+/// followed by a capital letter is a placeholder (a nonterminal of the grammar). [`Generator`] defines what
+/// each letter stands for.
 #[rustfmt::skip]
 const CALLS: &[&str] = &[
     "assert($E, $S)", "collectgarbage($S)", "error($E, $N)", "getmetatable($E)", "ipairs($T)($T, $N)", "load($F)",
@@ -102,7 +102,8 @@ const BLOCKS: &[&str] = &["$X", "$X $B"];
 
 /// The start of every program that [`from_grammar`] generates. It declares the variables that the lists above
 /// use, and helper functions with which a few bytes of fuzzer input can build huge tables, long argument
-/// lists and deeply nested calls. [`from_grammar`] replaces `FIFTY` with fifty arguments.
+/// lists and deeply nested calls. [`from_grammar`] replaces the placeholder `FIFTY` with a list of fifty
+/// arguments.
 const PRELUDE: &str = "local a, b, n, s, t = 1, 'b', 2, 'hello (world)', {3, 1, 2}
 local function f(...) return ... end
 local co = coroutine.create(function(...) while true do coroutine.yield(...) end end)
@@ -192,8 +193,8 @@ impl Generator<'_> {
     }
 }
 
-/// The name of the function that the template `call` calls. If the template does not start with a name, this
-/// is `f`, a function of the [`PRELUDE`].
+/// Extracts the function name from `call`, a template in [`CALLS`]. If the template does not start with a
+/// name, returns `f`, a function that the [`PRELUDE`] defines.
 fn function_name(call: &str) -> &str {
     call.split('(').next().filter(|name| !name.is_empty()).unwrap_or("f")
 }
